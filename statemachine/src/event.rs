@@ -23,15 +23,15 @@ use crate::job::JobEvent;
 use crate::spec::named_template::{TemplateChange, TemplateEvent};
 use crate::spec::network::Connection;
 use crate::spec::options::ExpiryPolicy;
-use crate::spec::shared_spec::SharedSpec;
+use crate::spec::shared_spec::{KeptLayer, SharedSpec};
 use crate::spec::{FailurePolicy, SandboxSpec};
 use crate::status::cause::StatusCause;
 use crate::status::wait::Wait;
 use crate::text_map::{Labels, TextMap};
 use crate::version::{
     BACKUPS_SINCE, BOXES_SINCE, CALLBACKS_SINCE, DRAINS_SINCE, IMAGES_SINCE, JOBS_SINCE, KEPT_FILES_SINCE,
-    PRESSURE_SINCE, REPAIRS_SINCE, TEAMS_SINCE, TEMPLATES_SINCE, TIME_CORRECTIONS_SINCE, VOLUMES_SINCE,
-    WAITS_SINCE,
+    LAYERS_SINCE, PRESSURE_SINCE, REPAIRS_SINCE, TEAMS_SINCE, TEMPLATES_SINCE, TIME_CORRECTIONS_SINCE,
+    VOLUMES_SINCE, WAITS_SINCE,
 };
 use crate::volume::{SnapshotEvent, VolumeEvent, VolumeSubject};
 
@@ -310,6 +310,13 @@ pub enum EventKind {
         /// How far they are ahead, in nanoseconds.
         offset: i64,
     },
+    /// Replaces the record of the sandbox's [layer](SharedSpec::layer).
+    SandboxLayerChanged {
+        /// None: its next generation starts from an image.
+        layer: Option<Box<KeptLayer>>,
+        /// See [`SharedSpec::lost_files`].
+        is_lost: bool,
+    },
 }
 
 impl EventKind {
@@ -344,6 +351,7 @@ impl EventKind {
             }
             Self::Volume(event) if **event == VolumeEvent::FilesDiscarded => KEPT_FILES_SINCE,
             Self::SandboxFilesKept(_) => KEPT_FILES_SINCE,
+            Self::SandboxLayerChanged { .. } => LAYERS_SINCE,
             Self::Backup(_) => BACKUPS_SINCE,
             Self::TimeCorrected { .. } => TIME_CORRECTIONS_SINCE,
             Self::AgentDraining { .. } => DRAINS_SINCE,
@@ -432,6 +440,9 @@ pub struct SandboxUpdate {
     /// Changes the image of later generations.
     #[serde(with = "tags::ImageChange")]
     pub image: Option<Box<ImageChange>>,
+    /// Sets [`crate::SandboxOptions::keep_files`].
+    #[serde(with = "tags::KeepFiles")]
+    pub keep_files: Option<()>,
     /// Replaces all labels.
     pub labels: Option<Labels>,
     /// See [`FailurePolicy`].

@@ -19,7 +19,10 @@ pub struct ImageContent {
     pub digest: BlobDigest,
     /// The media type of that document.
     pub media_type: SmolStr,
-    /// All its blobs in ascending order, including that document.
+    /// An image of another namespace that has the blobs that `blobs` lacks. It stays for as long as this one.
+    #[serde(with = "crate::encoding::tags::BaseImage")]
+    pub base: Option<Box<ClusterImage>>,
+    /// Its blobs in its own namespace, in ascending order, including that document.
     pub blobs: Vec<BlobDigest>,
 }
 

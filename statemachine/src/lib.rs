@@ -101,28 +101,28 @@ pub use spec::options::{
 };
 /// The earlier name of [`SharedSpec`].
 pub use spec::shared_spec::SharedSpec as Template;
-pub use spec::shared_spec::{RunLimit, Shape, SharedSpec, TemplateOrigin, TemplateStart};
+pub use spec::shared_spec::{KeptLayer, RunLimit, Shape, SharedSpec, TemplateOrigin, TemplateStart};
 pub use spec::{FailurePolicy, Mode, RUNTIME_CLASS_LABEL, SandboxSpec};
 pub use state::digest::{DIGEST_FORM, RecordSum, chain};
 pub use state::snapshot::{MAX_CHUNK_BYTES, SnapshotError, SnapshotPiece};
 pub use state::{
     Agent, AgentStatus, BatchSandbox, Cluster, Consumption, CopyVerdict, DiskCapacity, Drain, Facet,
-    FleetCapacity, FoundImage, Hashed, Held, Impossible, Job, JobGroup, JobProgress, JobQueue, Listing,
-    MemorySnapshot, NameIndex, NamedTemplate, Phase, Pin, PoolDemand, PoolStatus, Reference, RememberedBatch,
-    RequestKey, RequestRecord, RequestResult, Restored, Sandbox, SandboxRecord, Search, StartOrder,
-    StartPosition, State, Status, StreamAnswer, StreamClient, Suspension, TOGETHER_NANOS, USAGE_DAY,
-    USAGE_HOUR, USAGE_HOURLY_DAYS, Volume, VolumeKey, VolumeSnapshot,
+    FleetCapacity, FoundImage, Hashed, Held, Impossible, Job, JobGroup, JobProgress, JobQueue, LayerVersion,
+    Listing, MAX_BASES, MemorySnapshot, NameIndex, NamedTemplate, Phase, Pin, PoolDemand, PoolStatus,
+    Reference, RememberedBatch, RequestKey, RequestRecord, RequestResult, Restored, Sandbox, SandboxRecord,
+    Search, StartOrder, StartPosition, State, Status, StreamAnswer, StreamClient, Suspension, TOGETHER_NANOS,
+    USAGE_DAY, USAGE_HOUR, USAGE_HOURLY_DAYS, Volume, VolumeKey, VolumeSnapshot,
 };
 pub use status::cause::{CauseKind, SaveState, StatusCause};
 pub use status::wait::Wait;
 pub use text_map::{Labels, TextMap};
 pub use timeline::{MIN_TIME_CORRECTION, Timeline};
-pub use version::TIME_CORRECTIONS_SINCE;
 pub use version::{
     BACKUPS_SINCE, BOXES_SINCE, CLUSTER_VERSION, DERIVED_ACCESS_SINCE, IMAGES_SINCE, JOBS_SINCE, JUDGE_SINCE,
     KEPT_FILES_SINCE, KEPT_SETTINGS_SINCE, PRESSURE_SINCE, REPAIRS_SINCE, SECURITY_SINCE,
     TAGGED_FIELDS_SINCE, TEAMS_SINCE, TEMPLATES_SINCE, VOLUMES_SINCE,
 };
+pub use version::{LAYERS_SINCE, TIME_CORRECTIONS_SINCE};
 pub use volume::{
     Checkpoint, CheckpointChange, CheckpointOffer, CopyFault, Damage, FaultKind, Fork, ForkMemory, HOME_PATH,
     LocalCopy, Mount, MountRequest, OwnedVolume, SavedMemory, SnapshotEvent, SnapshotName, SnapshotOrigin,

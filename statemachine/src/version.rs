@@ -99,3 +99,6 @@ pub(crate) const HOST_DIRS_SINCE: u32 = 18;
 
 /// The first version that records corrections of cluster time, and in which an update can carry a TTL.
 pub const TIME_CORRECTIONS_SINCE: u32 = 19;
+
+/// The first version in which a container's writable layer outlasts its generation, and a commit shares a shared image.
+pub const LAYERS_SINCE: u32 = 19;

@@ -65,3 +65,5 @@ pub const SOCKETS: u64 = 18;
 pub const LINKED_TESTS: u64 = 18;
 /// An update with a `ttl`. For an older cluster, the client converts it to a time by its own clock.
 pub const TTL_UPDATES: u64 = 19;
+/// The option `keep_files`.
+pub const KEEP_FILES_OPTION: u64 = 19;

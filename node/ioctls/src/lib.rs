@@ -7,7 +7,7 @@ pub mod seccomp;
 use std::ffi::c_int;
 use std::fs::File;
 use std::io::{self, ErrorKind};
-use std::os::fd::OwnedFd;
+use std::os::fd::{AsRawFd as _, OwnedFd};
 
 use rustix::ioctl::{IntegerSetter, NoArg, Opcode, Setter, Updater, ioctl, opcode};
 
@@ -98,4 +98,14 @@ pub fn send_signal(pid: i32, signal: i32) -> io::Result<()> {
     let pid = pid.ok_or(ErrorKind::InvalidInput)?;
     // SAFETY: the number is a valid signal. It goes to another process, so this one's C library is unaffected.
     Ok(kill_process(pid, unsafe { Signal::from_raw_unchecked(signal) })?)
+}
+
+/// Starts to write all of a file's dirty pages. That makes them read-only in every shared mapping until the next write.
+pub fn start_writeback(file: &File) -> io::Result<()> {
+    let flags = libc::SYNC_FILE_RANGE_WAIT_BEFORE | libc::SYNC_FILE_RANGE_WRITE;
+    // SAFETY: the call takes an open descriptor and numbers, and accesses no memory of this process.
+    if unsafe { libc::sync_file_range(file.as_raw_fd(), 0, 0, flags) } < 0 {
+        return Err(io::Error::last_os_error());
+    }
+    Ok(())
 }

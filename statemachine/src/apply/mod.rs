@@ -31,7 +31,7 @@ use crate::state::{
     Agent, AgentStatus, Cluster, Drain, Hashed, MeterRecord, Phase, Restored, Sandbox, SandboxRecord, State,
     Status,
 };
-use crate::status::cause::StatusCause;
+use crate::status::cause::{CauseKind, StatusCause};
 use crate::version::{CAUSES_SINCE, KEPT_SETTINGS_SINCE, REPAIRS_SINCE, TAGGED_FIELDS_SINCE, TEAMS_SINCE};
 
 /// The result of applying an entry.
@@ -246,6 +246,7 @@ impl State {
                 lost_since: None,
                 recovery_resumed: false,
                 pressure: None,
+                shut_down: None,
                 revision: 0,
                 allocated: Capacity::default(),
                 ports: imbl::OrdSet::new(),
@@ -268,6 +269,7 @@ impl State {
             EventKind::AgentLost => {
                 agent.status = AgentStatus::Lost;
                 agent.lost_since = Some(time);
+                agent.shut_down = header.cause.filter(|cause| cause.kind == CauseKind::Interrupted).map(drop);
                 agent.pressure = None;
             }
             EventKind::AgentReturned => agent.return_to_ready(),
@@ -364,6 +366,16 @@ impl State {
         self.mark_pins_used(used.as_deref().unwrap_or_default());
         if let EventKind::SandboxFilesKept(image) = kind {
             self.change_spec(id, |_, spec| SharedSpec { kept_files: image.clone(), ..spec.clone() });
+        }
+        if let EventKind::SandboxLayerChanged { layer, is_lost } = kind {
+            let lost_files = is_lost.then_some(());
+            self.change_spec(id, |_, spec| SharedSpec { layer: layer.clone(), lost_files, ..spec.clone() });
+        }
+        if let EventKind::SandboxUpdated(SandboxUpdate { keep_files: Some(()), .. }) = kind {
+            self.change_spec(id, |_, spec| SharedSpec {
+                options: SandboxOptions { keep_files: Some(()), ..spec.options().clone() }.stored(),
+                ..spec.clone()
+            });
         }
         if let EventKind::SandboxUpdated(SandboxUpdate { envs: Some(change), .. }) = kind {
             self.change_spec(id, |_, spec| change.applied_to(spec));

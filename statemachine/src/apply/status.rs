@@ -130,6 +130,7 @@ pub(super) fn change_status(
             status.recorded_cause = Some(StatusCause { save, ..old_cause });
             new_reason = false;
         }
+        EventKind::SandboxLayerChanged { .. } => new_reason = false,
         EventKind::SandboxResumed => {
             status.suspension = None;
             if version >= RESUME_TIME_SINCE {
@@ -195,8 +196,9 @@ pub(super) fn check_transition(sandbox: &Sandbox, kind: &EventKind, revision: Re
     use Phase::{Allocated, Failed, Lost, Pending, Running, Stopped, Stopping, Terminating};
     let from: &[Phase] = match kind {
         EventKind::SandboxAllocated { .. } => &[Pending],
-        // From version 11 on, a generation that its agent still has fails with its volume.
-        EventKind::SandboxFailed { released: None, .. } => &[Pending, Allocated, Running],
+        // From version 11 on, a generation that its agent still has fails with its volume. From version 19 on, a
+        // stopped sandbox fails with its layer.
+        EventKind::SandboxFailed { released: None, .. } => &[Pending, Allocated, Running, Stopped],
         EventKind::SandboxRunning { .. }
         | EventKind::SandboxFailed { .. }
         | EventKind::SandboxSaved { .. }

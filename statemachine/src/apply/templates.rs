@@ -155,6 +155,7 @@ impl State {
             egress: None,
             resources: None,
             image: None,
+            keep_files: None,
             labels: Some(claim.labels.clone()),
             failure_policy: Some(claim.failure_policy),
             recovery_timeout_seconds: Some(claim.recovery_timeout_seconds),

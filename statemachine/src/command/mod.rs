@@ -645,6 +645,12 @@ pub enum ReportedState {
         /// A human-readable reason.
         reason: String,
     },
+    /// The agent no longer has the sandbox's [layer](crate::SharedSpec::layer). The report is about the generation that could
+    /// not start, or else about the one that created the layer.
+    LayerLost {
+        /// A human-readable reason.
+        reason: String,
+    },
 }
 
 impl Command {

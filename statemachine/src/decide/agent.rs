@@ -218,6 +218,15 @@ impl Draft {
                 pinned_volumes(pinned)
             )));
         }
+        let pinned_layer =
+            self.state().layers_on(id).find(|sandbox| sandbox.spec.template.pinned_to().is_some());
+        if let Some(sandbox) = pinned_layer.filter(|_| !discard_volumes) {
+            return Err(Rejection::FailedPrecondition(format!(
+                "agent {id} has the only copy of the newest files of {}; bring the agent back, or use --discard-volumes to \
+                 continue from the last copies",
+                sandbox.spec.name
+            )));
+        }
         let released = held.len() as u64;
         let end = self.encoded_bytes() + MAX_BULK_BYTES;
         let reason = "its agent was removed as fenced";
@@ -233,6 +242,13 @@ impl Draft {
                 return self.answer_agent(id);
             }
             self.break_pin(consequence, &volume, &format!("agent {id} was removed"));
+        }
+        let kept = self.state().layers_on(id).filter(|sandbox| sandbox.spec.template.layer.is_some());
+        for sandbox in kept.cloned().collect::<Vec<_>>() {
+            if self.encoded_bytes() >= end {
+                return self.answer_agent(id);
+            }
+            self.give_up_layer(consequence, &sandbox, &format!("agent {id} was removed"));
         }
         let reason = match (fenced, &cause.actor) {
             (true, _) => "fenced",
@@ -261,6 +277,7 @@ impl Draft {
                 self.push_release(cause, &sandbox, generation, kind, reason);
             }
             Phase::Allocated | Phase::Running | Phase::Lost if current => {
+                self.lose_generation(cause, &sandbox, reason);
                 self.fail(cause, &sandbox, Some(generation), None, reason);
             }
             _ => {

@@ -8,6 +8,8 @@ use crate::ids::{AgentId, Incarnation};
 use crate::limits::{MAX_BULK_BYTES, MAX_HOUSEKEEPING_EVENTS};
 use crate::rejection::Rejection;
 use crate::state::{Agent, AgentStatus, Phase};
+use crate::status::cause::CauseKind;
+use crate::version::LAYERS_SINCE;
 
 const SHUT_DOWN: &str = "its machine was shut down";
 /// As the agent would report it after its next boot.
@@ -49,7 +51,9 @@ impl Draft {
             return Err(Rejection::FailedPrecondition("the restore is not confirmed yet".to_owned()));
         }
         if agent.status == AgentStatus::Ready {
-            self.push_agent(cause, id, EventKind::AgentLost, SHUT_DOWN);
+            let is_typed = self.state().cluster_version() >= LAYERS_SINCE;
+            let kind = if is_typed { CauseKind::Interrupted } else { CauseKind::Other };
+            self.push_agent(cause, id, EventKind::AgentLost, kind.with(SHUT_DOWN));
         }
         let end = self.encoded_bytes() + MAX_BULK_BYTES;
         let consequence = &mut cause.consequence();
@@ -61,7 +65,12 @@ impl Draft {
                 && matches!(sandbox.status.phase, Phase::Allocated | Phase::Running | Phase::Lost);
             let has_memory = sandbox.is_saving() || self.state().saved_memory(&sandbox).is_some();
             // Only the agent knows whether that memory is still usable, and it reports that when it returns.
-            if !(is_live && has_memory) {
+            if is_live && has_memory {
+                continue;
+            }
+            if is_live {
+                self.fail_with_files(consequence, &sandbox, None, INTERRUPTED);
+            } else {
                 self.release_fenced(consequence, &sandbox.id, generation, INTERRUPTED);
             }
         }
@@ -76,7 +85,7 @@ impl Draft {
         let agent = self.state().agent(id).cloned();
         if agent.as_ref().is_some_and(|agent| !self.is_empty_agent(agent)) {
             return Err(Rejection::FailedPrecondition(format!(
-                "agent {id} still has sandboxes or pinned volumes; drain it first"
+                "agent {id} still has sandboxes, pinned volumes or kept files; drain it first"
             )));
         }
         self.revoke_certificates(cause, &format!("agent/{id}").into())?;
@@ -97,5 +106,6 @@ impl Draft {
     fn is_empty_agent(&self, agent: &Agent) -> bool {
         self.state().held_by(&agent.spec.agent_id).next().is_none()
             && self.state().disk_of(agent).volumes == 0
+            && self.state().uncopied_layers_on(&agent.spec.agent_id).next().is_none()
     }
 }

@@ -3,8 +3,8 @@
 //! The command only records the drain. Housekeeping moves a bounded number of sandboxes five times a second. A new
 //! leader therefore continues where the old one stopped, and a blocked sandbox moves once there is capacity.
 //!
-//! A sandbox without volumes gets its next allocation in the entry that stops it. One with volumes can get it only after
-//! its final checkpoints, so the drain [reserves](Reservations) a destination until then.
+//! A sandbox without volumes gets its next allocation in the entry that stops it. One with volumes or a kept layer can get
+//! it only after their final copies, so the drain [reserves](Reservations) a destination until then.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,13 +13,16 @@ use crate::decide::Outcome;
 use crate::decide::agent::is_new_reason;
 use crate::draft::{Cause, Draft};
 use crate::event::EventKind;
-use crate::ids::{AgentId, Label};
+use crate::ids::{AgentId, Label, Timestamp};
 use crate::limits::{MAX_DURATION_NANOS, MAX_PLACEMENT_CHECKS};
 use crate::placement::{Constraints, Preference, fits_after_evictions, instances_to_evict, place, place_on};
 use crate::rejection::Rejection;
 use crate::spec::shared_spec::Shape;
 use crate::state::{Drain, Leave, Sandbox};
-use crate::status::cause::CauseKind;
+use crate::status::cause::{CauseKind, SaveState};
+
+/// How long a drain waits before it tries again to save a sandbox.
+const SAVE_RETRY_SECONDS: i64 = 30;
 
 /// The remaining budget of one housekeeping pass.
 struct Left {
@@ -88,20 +91,7 @@ impl Draft {
                 let before = self.len();
                 match leave {
                     Leave::Move => self.move_away(&agent, &sandbox, over, &mut left, context),
-                    Leave::End => {
-                        let reason = format!("the drain deadline of agent {agent} has passed");
-                        let cause = &mut Cause::leader();
-                        if sandbox.spec.template.has_stored_files() {
-                            self.push_sandbox(
-                                cause,
-                                &sandbox,
-                                EventKind::SandboxStopping { grace: None },
-                                reason,
-                            );
-                        } else {
-                            self.terminate(cause, &sandbox, None, reason);
-                        }
-                    }
+                    Leave::End => self.end_at_deadline(&agent, &sandbox),
                 }
                 left.events = left.events.saturating_sub(self.len() - before);
                 if left.events == 0 {
@@ -111,6 +101,20 @@ impl Draft {
         }
         context.keep_reservations(left.reservations);
         left.contested
+    }
+
+    /// Stops a sandbox that has files to keep, and terminates any other.
+    fn end_at_deadline(&mut self, agent: &AgentId, sandbox: &Sandbox) {
+        let reason = format!("the drain deadline of agent {agent} has passed");
+        let cause = &mut Cause::leader();
+        if self.stop_suspended(cause, sandbox, &reason) {
+            return;
+        }
+        if self.keep_layer_if_wanted(cause, sandbox) || sandbox.spec.template.has_stored_files() {
+            self.push_sandbox(cause, sandbox, EventKind::SandboxStopping { grace: None }, reason);
+        } else {
+            self.terminate(cause, sandbox, None, reason);
+        }
     }
 
     /// Places the next generation on another agent, if there is capacity that no queued sandbox needs. With `over`, the
@@ -125,6 +129,9 @@ impl Draft {
     ) {
         // A reset would lose the memory of a virtual machine that is being saved or restored.
         if !over && (sandbox.is_saving() || self.state().saved_memory(sandbox).is_some()) {
+            return;
+        }
+        if !over && self.has_failed_to_save(sandbox) {
             return;
         }
         // The leader commits it meanwhile. See `State::commits_for_drains`.
@@ -147,10 +154,19 @@ impl Draft {
             left.full.insert(shape);
             return;
         }
-        if let Some(destination) = elsewhere.take_if(|_| shape.volumes.is_some()) {
+        let cause = &mut Cause::leader();
+        // A container that runs keeps writing after its commit, so the rest is copied once it has stopped.
+        let is_copied = sandbox.status.is_suspended() && sandbox.status.cause().save == SaveState::FilesKept;
+        if is_copied {
+            self.set_layer_copied(cause, sandbox, true);
+        } else {
+            self.keep_layer_if_wanted(cause, sandbox);
+        }
+        let has_layer =
+            self.state().sandbox(&sandbox.id).is_some_and(|now| now.spec.template.pinned_to().is_some());
+        if let Some(destination) = elsewhere.take_if(|_| shape.volumes.is_some() || has_layer) {
             left.reservations.add(destination, sandbox.id.clone());
         }
-        let cause = &mut Cause::leader();
         let reason = format!("agent {agent} is draining");
         if !over && sandbox.status.suspension.is_none() && self.state().memory_source(sandbox).is_some() {
             self.push_sandbox(cause, sandbox, EventKind::SandboxSuspended, CauseKind::Drain.with(reason));
@@ -161,6 +177,18 @@ impl Draft {
         if let Some(elsewhere) = elsewhere {
             self.allocate(cause, &sandbox.id, elsewhere, "");
         }
+    }
+
+    /// Whether a sandbox is only frozen because its save has failed, or has continued after one a moment ago. Its next save
+    /// may succeed, so only the deadline of a drain discards that memory.
+    fn has_failed_to_save(&self, sandbox: &Sandbox) -> bool {
+        let status = &sandbox.status;
+        if status.is_suspended() {
+            return status.cause().save == SaveState::Failed;
+        }
+        let retry_at = status.resumed.map(|seconds| i64::from(seconds.get()) + SAVE_RETRY_SECONDS);
+        retry_at.is_some_and(|seconds| self.next_time() < Timestamp(seconds * 1_000_000_000))
+            && self.state().memory_source(sandbox).is_some()
     }
 
     /// Terminates the warm instances that keep a sandbox from moving. It keeps running until they are gone.

@@ -341,6 +341,12 @@ fn failed(state: &State, sandbox: &Sandbox) -> Diagnosis {
     } else if state.has_kept_files(sandbox) {
         advice.push(format!("restart it with its kept files: sandkeeper start {name}"));
         advice.push(format!("restart it from its image, discarding them: sandkeeper reset {name}"));
+    } else if sandbox.readable_layer().is_some() && state.can_keep_layer(sandbox) {
+        advice.push(format!(
+            "restart it with its files: sandkeeper stop {name} --keep-files; sandkeeper start {name}"
+        ));
+        advice.push(format!("restart it, discarding its files outside volumes: sandkeeper reset {name}"));
+        advice.push(format!("free its name, deleting its files: sandkeeper terminate {name}"));
     } else if sandbox.spec.template.volumes.is_some() {
         advice.push(format!("restart it with its volumes: sandkeeper start {name}"));
         advice.push(format!("free its name, deleting its home and disk: sandkeeper terminate {name}"));

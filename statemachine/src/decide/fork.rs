@@ -98,6 +98,8 @@ impl Draft {
         let template = create.spec.template_mut();
         (template.origin, template.job, template.job_needs, template.lifetime_end) = (None, None, None, None);
         template.run_limit = None;
+        template.layer = None;
+        template.lost_files = None;
         if let Some(envs) = &fork.envs {
             if let Some(principal) = &self.principal {
                 // Variables such as LD_PRELOAD decide what runs.
@@ -156,6 +158,10 @@ impl Draft {
             _ if state.saved_memory(source).is_some() => {
                 "its files are saved with its memory; resume it first"
             }
+            Phase::Failed if source.readable_layer().is_some() && state.can_keep_layer(source) => {
+                return Ok(());
+            }
+            Phase::Pending | Phase::Stopping | Phase::Stopped if spec.layer.is_some() => return Ok(()),
             Phase::Stopping if spec.kept_files.is_some() => return Ok(()),
             Phase::Allocated | Phase::Running if !state.holder_offers(source, needed) => {
                 let why = cannot(&format!(

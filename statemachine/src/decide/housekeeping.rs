@@ -44,6 +44,7 @@ impl Draft {
             match sandbox.possible_pause().filter(|_| has_time_left) {
                 _ if is_due(sandbox.stop_time()) && !is_due(sandbox.end_time()) => {
                     let reason = "it has run for the maximum lifetime of its quota";
+                    self.keep_layer_if_wanted(cause, &sandbox);
                     self.push_sandbox(cause, &sandbox, EventKind::SandboxStopping { grace: None }, reason);
                 }
                 Some(policy) => self.pause_expired(cause, &sandbox, policy.action),
@@ -51,6 +52,7 @@ impl Draft {
             }
         }
         left = left.saturating_sub(self.recover_pinned(left));
+        left = left.saturating_sub(self.recover_layers(left));
         let over: Vec<Sandbox> = self.state().waited_too_long(now).take(left).cloned().collect();
         let mut budget = left;
         for sandbox in over {

@@ -7,7 +7,7 @@ use crate::draft::{Cause, Draft};
 use crate::event::ImageChange;
 use crate::limits::MAX_TEXT_BYTES;
 use crate::rejection::Rejection;
-use crate::state::{Sandbox, Volume};
+use crate::state::{Phase, Sandbox, Volume};
 use crate::volume::{VolumeEvent, VolumeKind};
 
 impl Draft {
@@ -56,7 +56,9 @@ impl Draft {
         let state = self.state();
         if self.disk_of_sandbox(sandbox).is_some() {
             Some("all files on its disk")
-        } else if state.has_kept_files(sandbox) {
+        } else if state.has_kept_files(sandbox)
+            || (sandbox.spec.template.options().keep_files.is_some() && sandbox.status.ever_ran)
+        {
             Some("the files that it has kept outside its volumes")
         } else if state.saved_memory(sandbox).is_some()
             || sandbox.status.is_suspended() && !sandbox.status.idle_timed_out()
@@ -76,6 +78,10 @@ impl Draft {
     pub(super) fn leave_image(&mut self, cause: &Cause, sandbox: &Sandbox, reason: &str) {
         self.invalidate_memory(cause, sandbox, reason);
         self.discard_files(cause, sandbox, reason);
+        // Otherwise a stop could still keep the layer that an exit has left.
+        if sandbox.status.phase == Phase::Failed && self.state().can_keep_layer(sandbox) {
+            self.lose_files(cause, sandbox, reason);
+        }
         if let Some(id) = self.disk_of_sandbox(sandbox).map(|disk| disk.id) {
             self.push_volume(
                 &mut cause.consequence(),

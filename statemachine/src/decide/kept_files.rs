@@ -25,15 +25,24 @@ impl Draft {
         let sandbox = self.owned_target(&Target { expected_revision: None, ..target.clone() })?;
         let progress = sandbox.status.cause();
         // The earlier steps have changed the revision.
-        if progress.kind != CauseKind::KeepingFiles && progress.save != SaveState::FilesKept {
+        let is_committed = sandbox.status.is_suspended() && progress.save == SaveState::FilesKept;
+        if progress.kind != CauseKind::KeepingFiles && !is_committed {
             self.target(target)?;
         }
         check_stoppable(&sandbox, grace)?;
         self.check_keepable(&sandbox)?;
-        if !self.state().needs_commit(&sandbox) {
+        let has_option = sandbox.spec.template.options().keep_files.is_some();
+        if has_option || !self.state().needs_commit(&sandbox) {
+            self.keep_layer(cause, &sandbox, false);
             return Ok(self.stop(cause, &sandbox, grace));
         }
-        if progress.save == SaveState::FilesKept {
+        if is_committed && self.state().can_keep_layer(&sandbox) {
+            // What it writes during a grace period is copied afterwards.
+            let is_killed = grace.or(sandbox.spec.lifecycle.termination_grace) == Some(0);
+            self.keep_layer(cause, &sandbox, is_killed);
+            return Ok(self.stop(cause, &sandbox, grace));
+        }
+        if is_committed {
             // Whatever it wrote during a grace period would be lost.
             return Ok(self.stop(cause, &sandbox, grace.or(Some(0))));
         }
@@ -61,7 +70,7 @@ impl Draft {
             sandbox.holder().is_some() && !state.holder_offers(sandbox, Capabilities::KEEP_FILES);
         let why = match status.phase {
             _ if spec.job.or(spec.build).is_some() => "it runs a job or a build",
-            _ if root == RootFiles::Disk => return Ok(()),
+            _ if root == RootFiles::Disk || spec.options().keep_files.is_some() => return Ok(()),
             _ if spec.image.is_empty() || spec.has_vm_volumes() || lacks_agent => {
                 return Err(Rejection::NeedsDisk(cannot(
                     "only a container on a current agent with `--runtime oci` keeps them without a disk; create it with \
@@ -72,6 +81,7 @@ impl Draft {
                 "it was already stopped without them"
             }
             _ if state.volume_with_root(sandbox).is_some() => return Ok(()),
+            Phase::Allocated | Phase::Failed if state.can_keep_layer(sandbox) => return Ok(()),
             // Its command may have been writing for long.
             Phase::Allocated if sandbox.spec.lifecycle.readiness.is_some() => {
                 "it is starting; wait until it is running"
@@ -84,6 +94,24 @@ impl Draft {
         Err(Rejection::FailedPrecondition(cannot(why)))
     }
 
+    /// Fails if a sandbox cannot get the option `keep_files`.
+    pub(super) fn check_always_keepable(&self, sandbox: &Sandbox) -> Result<(), Rejection> {
+        let spec = &sandbox.spec.template;
+        let cannot = |why: &str| format!("cannot keep the files of {}: {why}", sandbox.spec.name);
+        if spec.job.or(spec.build).is_some() {
+            return Err(Rejection::FailedPrecondition(cannot("it runs a job or a build")));
+        }
+        let lacks_agent = sandbox.holder().is_some() && !self.state().agent_keeps_layers(sandbox);
+        if RootFiles::of(spec) != RootFiles::Disk
+            && (spec.image.is_empty() || spec.has_vm_volumes() || lacks_agent)
+        {
+            return Err(Rejection::NeedsDisk(cannot(
+                "only a container on a current agent with `--runtime oci` keeps them without a disk; create it with --disk",
+            )));
+        }
+        Ok(())
+    }
+
     pub(super) fn keep_files(
         &mut self,
         cause: &mut Cause,
@@ -92,13 +120,17 @@ impl Draft {
     ) -> Result<Outcome, Rejection> {
         let sandbox = self.owned_target(target)?;
         let name = &sandbox.spec.name;
-        if !self.state().awaits_commit(&sandbox) {
+        let is_at_rest = sandbox.has_uncopied_layer();
+        if !is_at_rest && !self.state().awaits_commit(&sandbox) {
             return Err(Rejection::FailedPrecondition(format!("{name} is not frozen for a commit")));
         }
         self.put_image(cause, &name.namespace, content, &[])?;
         let image = ClusterImage { namespace: name.namespace.clone(), digest: content.digest };
         let reason = format!("its files are kept in image {}", image.digest);
         self.push_sandbox(cause, &sandbox, EventKind::SandboxFilesKept(Some(image.into())), reason);
+        if is_at_rest {
+            self.set_layer_copied(cause, &sandbox, true);
+        }
         // The earlier copy must not count towards the quota until the next collection.
         if let Some(earlier) = &sandbox.spec.template.kept_files {
             self.collect_image(cause, earlier);

@@ -68,7 +68,12 @@ impl Draft {
         }
         let image = update.image.as_ref().map_or(Ok(None), |asked| self.new_image(&sandbox, asked))?;
         let labels = update.labels.as_ref().map(|new| with_owner(new, &status.labels)).transpose()?;
-        let update = &SandboxUpdate { expire_time, ttl: None, resources, image, labels, ..update.clone() };
+        let keep_files = update.keep_files.filter(|()| sandbox.spec.template.options().keep_files.is_none());
+        if keep_files.is_some() {
+            self.check_always_keepable(&sandbox)?;
+        }
+        let update =
+            &SandboxUpdate { expire_time, ttl: None, resources, image, labels, keep_files, ..update.clone() };
         let old = &*sandbox.spec.template;
         if let Some(Some(policy)) = update.on_expiry {
             if old.job.or(old.build).is_some() {
@@ -85,6 +90,7 @@ impl Draft {
             && new_egress.is_none()
             && resources.is_none()
             && update.image.is_none()
+            && keep_files.is_none()
             && update.on_expiry.is_none_or(|policy| policy == old.options().on_expiry)
             && update.expire_time.is_none_or(|time| time == status.expire_time && !status.is_provisional())
             && update.labels.as_ref().is_none_or(|labels| *labels == status.labels)
@@ -121,13 +127,22 @@ impl Draft {
             self.make_room_for_save(cause, &sandbox, resources)?;
         }
         self.push_sandbox(cause, &sandbox, EventKind::SandboxUpdated(update.clone()), "");
+        if keep_files.is_some() && status.phase == Phase::Failed {
+            self.keep_layer(cause, &sandbox, false);
+        }
         let revision = self.state().revision();
         let reason = if update.image.is_some() { "its image changed" } else { "its environment changed" };
         if update.image.is_some() {
             self.leave_image(cause, &sandbox, reason);
         } else if changes_envs {
             self.invalidate_memory(cause, &sandbox, reason);
-            if restarts && RootFiles::of(old) == RootFiles::Agent && status.phase == Phase::Running {
+            // The same update may have set the option.
+            let updated = self.state().sandbox(&sandbox.id).unwrap_or(&sandbox).clone();
+            if restarts
+                && !self.keep_layer_if_wanted(cause, &updated)
+                && RootFiles::of(old) == RootFiles::Agent
+                && status.phase == Phase::Running
+            {
                 self.discard_files(cause, &sandbox, reason);
             }
         }
@@ -163,7 +178,8 @@ impl Draft {
         context: &mut dyn DecisionContext,
     ) -> Result<Outcome, Rejection> {
         let sandbox = self.owned_target(target)?;
-        if sandbox.status.is_stopped() && self.state().has_kept_files(&sandbox) {
+        let waits_for_layer = sandbox.status.phase == Phase::Pending && sandbox.has_uncopied_layer();
+        if (sandbox.status.is_stopped() || waits_for_layer) && self.state().has_kept_files(&sandbox) {
             return self.attempt(|draft| {
                 draft.discard_files(cause, &sandbox, "the sandbox was reset");
                 draft.push_consequences(cause, &sandbox);
@@ -250,7 +266,9 @@ impl Draft {
                 "{name} has volumes, so it was not terminated"
             )));
         }
-        if sandbox.status.is_stopped() && sandbox.spec.template.has_stored_files() {
+        let has_option = sandbox.spec.template.options().keep_files.is_some()
+            && sandbox.status.phase != Phase::Terminating;
+        if has_option || (sandbox.status.is_stopped() && sandbox.spec.template.has_stored_files()) {
             let name = &sandbox.spec.name;
             return Err(Rejection::FailedPrecondition(format!(
                 "{name} has kept files, so it was not terminated"

@@ -60,12 +60,10 @@ impl Draft {
     /// Records why a sandbox is only frozen.
     pub(super) fn hear_save_failed(&mut self, cause: &mut Cause, sandbox: &Sandbox, why: &str) {
         let why = legacy_reasons::without_save_prefix(why);
-        // A drain would try to save a resumed one again. It restarts a frozen one.
-        let is_draining = sandbox.holder().is_some_and(|agent| self.state().drain(agent).is_some());
         if sandbox.spec.template.is_golden() {
             self.terminate(cause, sandbox, Some(0), why);
             self.back_off(sandbox, &format!("its memory snapshot cannot be saved: {why}"));
-        } else if sandbox.status.suspension == Some(Suspension::Resuming) && !is_draining {
+        } else if sandbox.status.suspension == Some(Suspension::Resuming) {
             self.push_sandbox(cause, sandbox, EventKind::SandboxResumed, "");
         } else {
             let reason = Reason {

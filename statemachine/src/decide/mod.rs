@@ -23,6 +23,7 @@ mod housekeeping;
 mod image;
 mod jobs;
 mod kept_files;
+mod layers;
 mod life;
 mod memory;
 mod quota_waits;

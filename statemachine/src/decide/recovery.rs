@@ -34,6 +34,8 @@ impl Draft {
                     return Outcome::Done;
                 }
                 let reason = format!("agent {agent} is lost and the {seconds} s lease has expired");
+                // Housekeeping gives it up, unless the sandbox has to wait for that agent anyway.
+                self.keep_layer_if_wanted(cause, &sandbox);
                 self.push_sandbox(cause, &sandbox, EventKind::AllocationReleased { generation }, reason);
                 self.abandon_agent(cause, &sandbox, agent);
             }

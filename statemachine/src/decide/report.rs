@@ -38,6 +38,10 @@ impl Draft {
         let holds = |held: &crate::state::Held| {
             held.generation == generation && (held.agent == report.agent || unchecked)
         };
+        if let (true, ReportedState::LayerLost { reason }) = (same_life, &report.state) {
+            self.hear_layer_lost(cause, &sandbox, report, reason, context);
+            return Outcome::Done;
+        }
         if !same_life || !sandbox.status.held.iter().any(holds) {
             return Outcome::Done;
         }
@@ -61,6 +65,7 @@ impl Draft {
                         CauseKind::Expired.with(EXPIRED),
                     );
                 } else if *lease_over && sandbox.status.wanted_lease().is_some() {
+                    self.keep_layer_if_wanted(cause, &sandbox);
                     self.push_sandbox(cause, &sandbox, EventKind::AllocationReleased { generation }, reason);
                     // Avoid this agent: the lease renewal did not reach it in time, and may fail to again.
                     self.place_again(cause, &sandbox, Some(&report.agent), context);
@@ -70,14 +75,14 @@ impl Draft {
                     }
                     let late = "expired before its agent learned of the new expiry time";
                     let reason = if *expired { late } else { reason };
-                    self.fail(cause, &sandbox, Some(generation), *exit_code, reason);
+                    self.fail_with_files(cause, &sandbox, *exit_code, reason);
                 }
             }
             ReportedState::Evicted { reason } if wanted => self.hear_evicted(cause, &sandbox, reason),
             ReportedState::OutOfMemory { exit_code, reason } if wanted => {
                 self.discard_memory(cause, &sandbox, "the sandbox has run");
                 self.catch_up_running(cause, &sandbox);
-                self.fail(cause, &sandbox, Some(generation), *exit_code, CauseKind::OutOfMemory.with(reason));
+                self.fail_with_files(cause, &sandbox, *exit_code, CauseKind::OutOfMemory.with(reason));
             }
             ReportedState::MemoryConsumed { reason } if wanted => {
                 self.fail_without_memory(cause, &sandbox, reason)
@@ -110,7 +115,7 @@ impl Draft {
             sandbox.status.wanted_lease().is_some() && self.state().cluster_version() >= PRESSURE_SINCE;
         let reason = format!("{reason}{}", if is_exempted { NOT_RECREATED } else { "" });
         self.discard_memory(cause, sandbox, "the sandbox has run");
-        self.fail(cause, sandbox, Some(sandbox.status.generation), None, CauseKind::Evicted.with(reason));
+        self.fail_with_files(cause, sandbox, None, CauseKind::Evicted.with(reason));
     }
 
     fn hear_running(&mut self, cause: &mut Cause, sandbox: &Sandbox, endpoints: &[String]) {
@@ -120,7 +125,12 @@ impl Draft {
         if status.phase == Phase::Running && *status.endpoints == *endpoints {
             return;
         }
+        let loss = if status.running_since.is_none() { self.begin_with_layer(cause, sandbox) } else { None };
         let reason = match status.phase {
+            _ if let Some(loss) = loss => {
+                let of_volumes = self.older_files(sandbox);
+                if of_volumes.is_empty() { loss } else { format!("{loss}; {of_volumes}") }
+            }
             _ if status.cause().kind == CauseKind::Idle => idle_reason(sandbox),
             Phase::Lost => "its agent reconnected and it is still running".to_owned(),
             _ => self.older_files(sandbox),
@@ -146,6 +156,7 @@ impl Draft {
     fn catch_up_running(&mut self, cause: &mut Cause, sandbox: &Sandbox) {
         let status = &sandbox.status;
         if status.running_since.is_none() && sandbox.spec.lifecycle.readiness.is_none() {
+            self.begin_with_layer(cause, sandbox);
             let kind = EventKind::SandboxRunning { generation: status.generation, endpoints: Vec::new() };
             self.push_sandbox(cause, sandbox, kind, "");
         }
@@ -211,7 +222,7 @@ impl Draft {
                 self.place_again(cause, sandbox, None, context);
             }
             Phase::Running | Phase::Lost if current => {
-                self.fail(cause, sandbox, Some(generation), None, "no longer present on its agent");
+                self.fail_with_files(cause, sandbox, None, "no longer present on its agent");
             }
             // It has not been started yet. The applier will start it.
             Phase::Allocated if current => {}

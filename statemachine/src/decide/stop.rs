@@ -41,7 +41,9 @@ impl Draft {
         let sandbox = self.owned_target(target)?;
         check_stoppable(&sandbox, grace)?;
         // Repeating a stop must not erase what the first one has kept.
-        if !sandbox.status.is_stopped() {
+        if sandbox.spec.template.options().keep_files.is_some() {
+            self.keep_layer(cause, &sandbox, false);
+        } else if !sandbox.status.is_stopped() {
             self.discard_files(cause, &sandbox, "the sandbox was stopped");
         }
         Ok(self.stop(cause, &sandbox, grace))
@@ -51,7 +53,8 @@ impl Draft {
     pub(super) fn stop(&mut self, cause: &mut Cause, sandbox: &Sandbox, grace: Option<i64>) -> Outcome {
         let status = &sandbox.status;
         // The repeated event replaces the cause, so that nothing wakes the sandbox any more.
-        let wakes = status.idle_timed_out() && self.state().cluster_version() >= JOBS_SINCE;
+        let wakes = (status.idle_timed_out() || status.is_interrupted())
+            && self.state().cluster_version() >= JOBS_SINCE;
         let reason = if wakes || !status.is_stopped() {
             "stopped by the caller"
         } else if status.phase == Phase::Stopping && sandbox.is_shorter_grace(grace) {
@@ -193,7 +196,9 @@ impl Draft {
                 name = volume.name.short()
             )));
         }
-        let uploading = state.volume_store().is_some() && pinned.next().is_some();
+        // Without a store, a layer's agent may still return, or get capacity.
+        let uploading =
+            (state.volume_store().is_some() && pinned.next().is_some()) || template.pinned_to().is_some();
         let constraints = preferred.constraints;
         let gets_room = || {
             waits_for_store(state, &shape, constraints)

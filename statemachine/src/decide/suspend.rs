@@ -46,7 +46,14 @@ impl Draft {
         context: &mut dyn DecisionContext,
     ) -> Result<Outcome, Rejection> {
         let sandbox = self.owned_target(target)?;
-        if self.state().saved_memory(&sandbox).is_some() {
+        if self.state().saved_memory(&sandbox).is_some() || sandbox.status.is_interrupted() {
+            return self.start(cause, &sandbox, wait, context);
+        }
+        // Its idle timeout may have suspended it before its processes ended.
+        if sandbox.status.is_stopped()
+            && sandbox.status.idle_timed_out()
+            && sandbox.spec.template.layer.is_some()
+        {
             return self.start(cause, &sandbox, wait, context);
         }
         require_running(&sandbox, "resume")?;
@@ -72,7 +79,7 @@ impl Draft {
         let kind = match idle.action {
             IdleAction::Suspend => EventKind::SandboxSuspended,
             IdleAction::Stop => {
-                self.discard_files(cause, sandbox, &reason.text);
+                self.keep_or_discard_files(cause, sandbox, &reason.text);
                 EventKind::SandboxStopping { grace: None }
             }
         };
@@ -94,13 +101,23 @@ impl Draft {
             && sandbox.status.held.is_empty()
             && self.state().saved_memory(sandbox).is_some();
         if action == IdleAction::Stop && has_memory {
-            self.discard_files(cause, sandbox, REASON);
+            self.keep_or_discard_files(cause, sandbox, REASON);
         } else if !stays_saved {
             self.discard_memory(cause, sandbox, REASON);
         }
         self.push_sandbox(cause, sandbox, EventKind::SandboxStopping { grace: None }, REASON);
         if stays_saved {
             self.push_sandbox(cause, sandbox, EventKind::SandboxSuspended, REASON);
+        }
+    }
+
+    /// Prepares a stop by a policy.
+    fn keep_or_discard_files(&mut self, cause: &Cause, sandbox: &Sandbox, reason: &str) {
+        if self.state().keeps_files(sandbox) {
+            self.discard_memory(cause, sandbox, reason);
+            self.keep_layer(cause, sandbox, false);
+        } else {
+            self.discard_files(cause, sandbox, reason);
         }
     }
 

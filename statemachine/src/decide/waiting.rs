@@ -41,6 +41,9 @@ impl Draft {
         let sandbox =
             self.state().sandbox(id).expect("a sandbox that is being placed is in the state").clone();
         let generation = sandbox.status.generation + 1;
+        if sandbox.spec.template.layer.as_ref().is_some_and(|layer| layer.agent != agent) {
+            self.set_layer(cause, &sandbox, None, "it continues from the volume store");
+        }
         let record = self.state().agent(&agent).expect("placement chooses only agents that are in the state");
         let kind = allocated(record, &sandbox.spec, generation, self.state().revision());
         self.push_about(cause, &sandbox, Some(agent), kind, reason);

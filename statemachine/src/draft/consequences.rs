@@ -91,7 +91,10 @@ impl Draft {
             self.push_volume(cause, &id, Some(sandbox), None, VolumeEvent::FilesDiscarded, reason);
         }
         let spec = &sandbox.spec.template;
-        if spec.root_image() != spec.cluster_image.as_deref() {
+        self.set_layer(cause, sandbox, None, reason);
+        // The fork of a nesting container has its own image as its kept files, and keeps that.
+        let has_only_layer = spec.layer.is_some() && spec.kept_files.is_none();
+        if has_only_layer || spec.root_image() != spec.cluster_image.as_deref() {
             self.push_sandbox(
                 cause,
                 sandbox,

@@ -3,6 +3,7 @@
 mod catalog;
 mod consequences;
 mod jobs;
+mod layers;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -244,10 +245,13 @@ impl Draft {
         cause: &mut Cause,
         agent: &AgentId,
         kind: EventKind,
-        reason: impl Into<String>,
+        reason: impl Into<Reason>,
     ) {
         let previous = self.state.agent(agent).map_or(0, |agent| agent.revision);
-        self.push(cause, Subject::of_agent(agent), previous, kind, reason.into());
+        let reason = reason.into();
+        let mut event = cause.event(Subject::of_agent(agent), previous, kind, reason.text);
+        event.header.cause = Some(reason.cause).filter(|cause| *cause != StatusCause::default());
+        self.push_all([event]);
     }
 
     pub(crate) fn push(

@@ -166,6 +166,16 @@ pub(crate) type HostDirs = Tag<18, 50>;
 pub(crate) type ReverseForwarding = Tag<18, 30>;
 /// [`crate::SandboxUpdate::ttl`].
 pub(crate) type Ttl = Tag<19, 1>;
+/// [`crate::SharedSpec::layer`].
+pub(crate) type Layer = Tag<19, 2>;
+/// [`crate::SharedSpec::lost_files`].
+pub(crate) type LostFiles = Tag<19, 3>;
+/// [`crate::SandboxOptions::keep_files`] and [`crate::SandboxUpdate::keep_files`].
+pub(crate) type KeepFiles = Tag<19, 4>;
+/// [`crate::ImageContent::base`].
+pub(crate) type BaseImage = Tag<19, 5>;
+/// [`crate::Agent::shut_down`].
+pub(crate) type ShutDown = Tag<19, 6>;
 
 /// The first byte of a tag.
 pub(super) const MARKER: u8 = 0xFF;

@@ -99,6 +99,10 @@ impl Missing<'_> {
             Self::Feature(name @ (C::SHOW_LIMITS | C::IMAGE_MOUNTS | C::KEEP_FILES)) => {
                 (name, "set an image, and use a current agent with `--runtime oci`")
             }
+            Self::Feature(name @ C::KEEP_LAYERS) => (
+                name,
+                "use a current agent with `--runtime oci`, or add --disk to keep the files on a volume",
+            ),
             Self::Feature(name @ C::HOST_DIRS) => {
                 (name, "start an agent, or `sandkeeper dev`, with `--runtime oci --host-dir NAME=PATH`")
             }
@@ -188,6 +192,8 @@ impl Capabilities {
     pub const COMMIT: &str = "commit";
     /// The agent's commits include nested containers, and it keeps the files on a container's machine volume at a cold start.
     pub const KEEP_FILES: &str = "keep-files";
+    /// The agent keeps a container's writable layer for its next generation, and reads it without a running process.
+    pub const KEEP_LAYERS: &str = "keep-layers";
     /// The agent runs a job in the namespace that has claimed a warm instance.
     pub const CLAIM_NAMESPACE: &str = "claim-namespace";
     /// Every sandbox of the agent is a virtual machine.
@@ -256,6 +262,7 @@ impl Capabilities {
             Self::RESIZE,
             Self::COMMIT,
             Self::KEEP_FILES,
+            Self::KEEP_LAYERS,
         ]
         .contains(&feature);
         if needs_image && !shape.has_image && self.features.contains(Self::CONTAINERS) {
@@ -326,6 +333,7 @@ impl Capabilities {
     /// The first feature that the options of a sandbox need and the agent lacks.
     pub fn missing_for_options(&self, shape: &Shape) -> Option<&'static str> {
         let needs = shape.needs?;
+        let has_disk = shape.mounts().iter().any(|mount| mount.kind == VolumeKind::Disk);
         let features = [
             (needs.nesting.is_some(), Self::NESTING),
             (needs.show_limits.is_some(), Self::SHOW_LIMITS),
@@ -333,6 +341,7 @@ impl Capabilities {
             (needs.image_mounts.is_some(), Self::IMAGE_MOUNTS),
             (needs.host_mounts.is_some(), Self::HOST_DIRS),
             (needs.no_activity.is_some(), Self::ACTIVITY_CONTROLS),
+            (needs.keep_files.is_some() && !has_disk, Self::KEEP_LAYERS),
             (needs.idle_cpu.is_some(), Self::IDLE_CPU),
             (needs.always_pull.is_some() && shape.has_image, Self::ALWAYS_PULL),
             (needs.builder.is_some(), Self::BUILD_OPTIONS),

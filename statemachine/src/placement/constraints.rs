@@ -93,8 +93,10 @@ impl<'a> Constraints<'a> {
         let Some(ids) = self.reservations.and_then(|all| all.moves.get(&agent.spec.agent_id)) else {
             return Vec::new();
         };
-        let is_other =
-            |other: &&Sandbox| other.spec.template.volumes != shape.volumes && state.is_moving(other);
+        let is_other = |other: &&Sandbox| {
+            let spec = &other.spec.template;
+            (spec.volumes != shape.volumes || spec.layer != shape.layer) && state.is_moving(other)
+        };
         ids.iter().filter_map(|id| state.sandbox(id)).filter(is_other).collect()
     }
 

@@ -76,6 +76,9 @@ pub(crate) fn lacks(
     if let Some(volume) = volumes::pinned_elsewhere(state, agent, shape) {
         lacks.push(format!("volume {} is pinned to another agent", volume.name.short()));
     }
+    if shape.has_layer_elsewhere(id) {
+        lacks.push("the sandbox's files are on another agent, and not in the volume store yet".to_owned());
+    }
     if agent.spec.disk_bytes.is_some() && !volumes::have_space(state, agent, shape, (0, 0)) {
         let (wanted, free) = (volumes::missing(state, agent, shape).0, state.disk_of(agent).free);
         lacks.push(if free < wanted {

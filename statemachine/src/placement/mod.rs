@@ -1,8 +1,8 @@
 //! Placement: which agent gets a sandbox.
 //!
 //! An agent fits if it is READY, not cordoned, in the pool, matches the selector, and supports the sandbox and its
-//! network mode. It also needs a free slot and enough CPU, memory, disk space and host ports. A pinned volume allows
-//! only its own agent. Placement prefers responsive agents, among them the one that has the volumes, then those that have
+//! network mode. It also needs a free slot and enough CPU, memory, disk space and host ports. A pinned volume or
+//! layer allows only its own agent. Placement prefers responsive agents, among them the one that has the volumes, then those that have
 //! the image, and then follows the leader's [`Placement`]. The leader's [`Constraints`] rule out further agents.
 
 mod constraints;
@@ -172,7 +172,9 @@ fn fit_beside_reserved(
 }
 
 fn fit_volumes(state: &State, agent: &Agent, shape: &Shape, ignore_pins: bool) -> Result<(), Misfit> {
-    if shape.volumes.is_none() {
+    if !ignore_pins && shape.has_layer_elsewhere(&agent.spec.agent_id) {
+        Err(Misfit::Pinned)
+    } else if shape.volumes.is_none() {
         Ok(())
     } else if volumes::incompatible_memory(state, agent, shape).is_some()
         || volumes::erases_files(state, agent, shape)
@@ -220,7 +222,7 @@ pub(crate) fn is_too_full(state: &State, agent: &Agent, shape: &Shape) -> bool {
     matches!(
         fit(state, agent, shape, Constraints::default()),
         Err(Misfit::Cpu | Misfit::Memory | Misfit::Disk)
-    ) && volumes::pinned_elsewhere(state, agent, shape).is_none()
+    ) && !volumes::is_pinned_elsewhere(state, agent, shape)
         && fits_when_empty(state, agent, shape)
 }
 
@@ -362,7 +364,7 @@ impl<'a> Preference<'a> {
 pub(crate) fn responsive_agent_suits(state: &State, shape: &Shape, constraints: Constraints<'_>) -> bool {
     state.agents().filter(|agent| agent.spec.pool == shape.pool && agent.schedulable()).any(|agent| {
         constraints.is_responsive(agent)
-            && (constraints.is_move || volumes::pinned_elsewhere(state, agent, shape).is_none())
+            && (constraints.is_move || !volumes::is_pinned_elsewhere(state, agent, shape))
             && fits_when_empty(state, agent, shape)
     })
 }

@@ -15,6 +15,11 @@ pub(super) fn pinned_elsewhere<'a>(state: &'a State, agent: &Agent, shape: &Shap
     volumes(state, shape).find(|volume| volume.pinned_to().is_some_and(|to| *to != agent.spec.agent_id))
 }
 
+/// Whether a volume or the layer of the shape rules out the agent.
+pub(super) fn is_pinned_elsewhere(state: &State, agent: &Agent, shape: &Shape) -> bool {
+    shape.has_layer_elsewhere(&agent.spec.agent_id) || pinned_elsewhere(state, agent, shape).is_some()
+}
+
 /// The shape's saved memory, if the agent has another kind of machine.
 pub(super) fn incompatible_memory<'a>(
     state: &'a State,
@@ -50,10 +55,11 @@ pub(super) fn have_space(state: &State, agent: &Agent, shape: &Shape, reserved: 
     count == 0 || (bytes + reserved.0 <= disk.free && disk.volumes + count + reserved.1 <= MAX_PINNED_VOLUMES)
 }
 
-/// The agent to which a volume is pinned, or else the one that has most of the data.
-pub(super) fn preferred<'a>(state: &'a State, shape: &Shape) -> Option<&'a AgentId> {
+/// The agent to which a volume is pinned, or else the one that has the layer or most of the data.
+pub(super) fn preferred<'a>(state: &'a State, shape: &'a Shape) -> Option<&'a AgentId> {
     let used = |volume: &Volume| volume.head.as_ref().map(|head| head.used_bytes);
     let cached = volumes(state, shape).filter(|volume| volume.cached_on.is_some());
     let pinned = volumes(state, shape).find_map(Volume::pinned_to);
-    pinned.or_else(|| cached.max_by_key(|volume| used(volume))?.cached_on.as_ref())
+    let with_layer = shape.layer.as_ref().map(|layer| &layer.agent);
+    pinned.or(with_layer).or_else(|| cached.max_by_key(|volume| used(volume))?.cached_on.as_ref())
 }

@@ -55,6 +55,9 @@ pub struct SandboxOptions {
     /// The host directories that it mounts; never an empty list. Read it through [`Self::host_mounts`].
     #[serde(with = "tags::HostDirs")]
     pub host_mounts: Option<Vec<HostMount>>,
+    /// Only a reset, a terminate and a new image erase its files.
+    #[serde(with = "tags::KeepFiles")]
+    pub keep_files: Option<()>,
     /// The only networks that it may connect to, in CIDR notation. None: all that its agent allows.
     pub egress: Option<Vec<SmolStr>>,
     /// What happens when nobody is connected to it.
@@ -169,6 +172,8 @@ pub struct OptionNeeds {
     pub(crate) no_activity: Option<()>,
     #[serde(with = "tags::HostDirs")]
     pub(crate) host_mounts: Option<()>,
+    #[serde(with = "tags::KeepFiles")]
+    pub(crate) keep_files: Option<()>,
     pub(crate) egress: bool,
     pub(crate) idle: Option<IdleAction>,
 }
@@ -191,6 +196,7 @@ impl SandboxOptions {
         image_mounts: None,
         no_activity: None,
         host_mounts: None,
+        keep_files: None,
         egress: None,
         idle: None,
     };
@@ -213,6 +219,7 @@ impl SandboxOptions {
             image_mounts: self.image_mounts.as_ref().or(inherited.image_mounts.as_ref()).cloned(),
             no_activity: self.no_activity.or(inherited.no_activity),
             host_mounts: self.host_mounts.as_ref().or(inherited.host_mounts.as_ref()).cloned(),
+            keep_files: self.keep_files.or(inherited.keep_files),
             egress: inherited.egress.clone(),
             idle: self.idle.or(inherited.idle),
         };
@@ -308,6 +315,7 @@ impl SandboxOptions {
             image_mounts: self.image_mounts.as_ref().map(drop),
             no_activity: self.no_activity,
             host_mounts: self.host_mounts.as_ref().map(drop),
+            keep_files: self.keep_files,
             egress,
             idle,
         })

@@ -8,7 +8,7 @@ use smol_str::SmolStr;
 use crate::access::Isolation;
 use crate::egress::EgressChange;
 use crate::encoding::tags;
-use crate::ids::{Label, Revision, SandboxName, Timestamp};
+use crate::ids::{AgentId, Generation, Label, Revision, SandboxName, Timestamp};
 use crate::image_name::ClusterImage;
 use crate::job::JobNeeds;
 use crate::resources::Resources;
@@ -78,8 +78,26 @@ pub struct SharedSpec {
     /// The image with the files of an earlier generation, which it starts from instead. The decider fills this in.
     #[serde(with = "tags::KeptFiles")]
     pub kept_files: Option<Box<ClusterImage>>,
+    /// The writable layer that its next generation continues with. The decider fills this in.
+    #[serde(with = "tags::Layer")]
+    pub layer: Option<Box<KeptLayer>>,
+    /// Set from the loss of its layer until it runs again. The decider fills this in.
+    #[serde(with = "tags::LostFiles")]
+    pub lost_files: Option<()>,
     /// Only agents that have all of these labels.
     pub agent_selector: Labels,
+}
+
+/// A container's writable layer that stays on its agent from one generation to the next.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct KeptLayer {
+    /// The agent that has it.
+    pub agent: AgentId,
+    /// The generation that created it. It identifies the layer, so a discarded one is never used again.
+    pub generation: Generation,
+    /// Whether [`SharedSpec::kept_files`] has the same files. Otherwise the sandbox can start only on that agent.
+    pub is_copied: bool,
 }
 
 /// How long each generation of a sandbox may run before the leader stops it.
@@ -157,6 +175,8 @@ impl Default for SharedSpec {
             lifetime_end: None,
             run_limit: None,
             kept_files: None,
+            layer: None,
+            lost_files: None,
             agent_selector: Labels::new(),
         }
     }
@@ -204,7 +224,12 @@ impl SharedSpec {
 
     /// Whether it has files that outlast its current generation.
     pub(crate) fn has_stored_files(&self) -> bool {
-        self.volumes.is_some() || self.kept_files.is_some()
+        self.volumes.is_some() || self.kept_files.is_some() || self.layer.is_some()
+    }
+
+    /// The agent that has the only copy of its newest files outside volumes.
+    pub fn pinned_to(&self) -> Option<&AgentId> {
+        self.layer.as_ref().filter(|layer| !layer.is_copied).map(|layer| &layer.agent)
     }
 
     /// Whether it was a warm instance, and a create has claimed it.
@@ -291,6 +316,7 @@ impl SharedSpec {
             cluster_image: self.cluster_image.as_ref().map(drop),
             build: self.build,
             kept_files: self.kept_files.as_ref().map(drop),
+            layer: self.layer.clone(),
             host_dirs: HostDirNeeds::of(self.options().host_mounts()),
             agent_selector: self.agent_selector.clone(),
         }
@@ -340,6 +366,9 @@ pub struct Shape {
     /// Set if it has kept files.
     #[serde(with = "tags::KeptFiles")]
     pub kept_files: Option<()>,
+    /// See [`SharedSpec::layer`].
+    #[serde(with = "tags::Layer")]
+    pub layer: Option<Box<KeptLayer>>,
     /// The host directories that it mounts.
     #[serde(with = "tags::HostDirs")]
     pub host_dirs: Option<Box<HostDirNeeds>>,
@@ -348,6 +377,11 @@ pub struct Shape {
 }
 
 impl Shape {
+    /// Whether another agent has the only copy of its writable layer.
+    pub(crate) fn has_layer_elsewhere(&self, agent: &AgentId) -> bool {
+        self.layer.as_ref().is_some_and(|layer| !layer.is_copied && layer.agent != *agent)
+    }
+
     pub(crate) fn mounts(&self) -> &[Mount] {
         self.volumes.as_deref().unwrap_or_default()
     }

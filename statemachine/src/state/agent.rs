@@ -38,6 +38,9 @@ pub struct Agent {
     /// What it has nearly run out of.
     #[serde(with = "tags::Pressure")]
     pub pressure: Option<Pressure>,
+    /// Set if it is LOST because its machine has reported an orderly shutdown, which is most likely a reboot.
+    #[serde(with = "tags::ShutDown")]
+    pub shut_down: Option<()>,
     /// The revision of the last change to the fields above.
     pub revision: Revision,
     /// The sum of the unreleased allocations. Derived.
@@ -78,6 +81,7 @@ impl Agent {
     pub(crate) fn return_to_ready(&mut self) {
         self.status = AgentStatus::Ready;
         self.lost_since = None;
+        self.shut_down = None;
         self.recovery_resumed = false;
     }
 
@@ -99,6 +103,9 @@ impl Agent {
     pub(crate) fn digest(&self) -> Digest {
         let loss = (self.lost_since, self.recovery_resumed);
         let fixed = ("agent", &self.spec, self.status, self.cordoned, &self.reason, loss, self.revision);
+        if self.shut_down.is_some() {
+            return digest_of(&(fixed, self.pressure, "shut down"));
+        }
         self.pressure.map_or_else(|| digest_of(&fixed), |pressure| digest_of(&(fixed, pressure)))
     }
 }

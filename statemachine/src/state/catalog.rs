@@ -17,6 +17,9 @@ use crate::image::{BlobState, Build, ImageContent, Item, ItemKey, StoredBlob};
 use crate::image_name::{BlobDigest, ClusterImage, ImageName};
 use crate::spec::shared_spec::SharedSpec;
 
+/// The longest chain of images with their bases. A commit copies the blobs of those beyond it.
+pub const MAX_BASES: usize = 16;
+
 /// An item in its catalog.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct CatalogRecord {
@@ -116,15 +119,35 @@ impl State {
         namespace: &'a Label,
         digest: BlobDigest,
     ) -> Option<(&'a Label, StoredBlob)> {
-        let shared = self.shared_images().filter(|image| image.content.blobs.binary_search(&digest).is_ok());
-        let mut owners = std::iter::once(namespace).chain(shared.map(|image| image.namespace));
-        owners.find_map(|owner| Some((owner, self.blob(owner, digest)?)))
+        // The base of a commit stays readable after it is no longer shared.
+        let records = self.catalog_from(namespace, Bound::Included(ItemKey::Image(BlobDigest::default())));
+        let own = records.take_while(|record| matches!(record.item, Item::Image(_)));
+        let images = self.shared_images().chain(own.filter_map(|record| self.image_of(record)));
+        let others = images.filter_map(|image| self.owner_of_blob(image, digest));
+        std::iter::once(namespace).chain(others).find_map(|owner| Some((owner, self.blob(owner, digest)?)))
+    }
+
+    /// An image, its [base](ImageContent::base), the base of that, and so on.
+    pub fn with_bases<'a>(&'a self, image: FoundImage<'a>) -> impl Iterator<Item = FoundImage<'a>> {
+        let base_of = |image: &FoundImage<'a>| self.cluster_image(image.content.base.as_deref()?);
+        std::iter::successors(Some(image), base_of).take(MAX_BASES)
+    }
+
+    /// The content of an image.
+    pub fn cluster_image(&self, image: &ClusterImage) -> Option<FoundImage<'_>> {
+        self.image_at(&image.namespace, &ItemKey::Image(image.digest))
+    }
+
+    /// The namespace that has a blob of this image.
+    fn owner_of_blob<'a>(&'a self, image: FoundImage<'a>, digest: BlobDigest) -> Option<&'a Label> {
+        let has_it = |image: &FoundImage<'_>| image.content.blobs.binary_search(&digest).is_ok();
+        self.with_bases(image).find(has_it).map(|image| image.namespace)
     }
 
     /// Whether an agent's work needs a blob: it belongs to an image that is shared, that the agent runs or may fetch ahead
     /// for a template, to one of its jobs, or to a namespace in which the agent builds.
     pub fn agent_needs_blob(&self, agent: &AgentSpec, namespace: &Label, digest: BlobDigest) -> bool {
-        let has_it = |image: FoundImage<'_>| image.content.blobs.binary_search(&digest).is_ok();
+        let has_it = |image: FoundImage<'_>| self.owner_of_blob(image, digest).is_some();
         let runs_it = |spec: &SharedSpec| {
             let images = spec.cluster_images().filter(|image| image.namespace == *namespace);
             images.filter_map(|image| self.image_at(namespace, &ItemKey::Image(image.digest))).any(has_it)
@@ -139,6 +162,7 @@ impl State {
         self.held_by(&agent.agent_id).any(|(sandbox, _)| {
             runs_it(&sandbox.spec.template) || builds_there(&sandbox.id) || reads_it(&sandbox.id)
         }) || self.shared_images().any(has_it)
+            || self.layers_on(&agent.agent_id).any(|sandbox| runs_it(&sandbox.spec.template))
             || templates.any(|spec| runs_it(spec) && agent.could_run(&spec.shape()))
     }
 

@@ -10,7 +10,7 @@ use crate::encoding::digest_of;
 use crate::ids::{AgentId, Digest, Timestamp};
 use crate::spec::FailurePolicy;
 
-/// The drain of an agent. It gets no new sandboxes. Those with AUTO_RECREATE or volumes move as soon as other agents have
+/// The drain of an agent. It gets no new sandboxes. Those with AUTO_RECREATE, volumes or `keep_files` move as soon as other agents have
 /// capacity; the rest are waited for, or terminated at the deadline. The drain lasts until an uncordon or removal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Drain {
@@ -27,7 +27,7 @@ pub struct Drain {
 pub(crate) enum Leave {
     /// Its next generation goes to another agent.
     Move,
-    /// It is waited for. At the deadline it is terminated, or stopped if it has kept files.
+    /// It is waited for. At the deadline it is terminated, or stopped if it keeps its files.
     End,
 }
 
@@ -58,12 +58,16 @@ impl State {
         self.drains().any(|(agent, _)| self.volumes_pinned_to(agent).next().is_some())
     }
 
-    /// Whether a sandbox needs another agent as soon as a draining one has uploaded its volumes.
+    /// Whether a sandbox needs another agent as soon as a draining one has uploaded its volumes and its layer.
     pub(crate) fn is_moving(&self, sandbox: &Sandbox) -> bool {
         let is_draining = |agent: &AgentId| self.drain(agent).is_some() && !self.is_lost(agent);
         (sandbox.status.phase == Phase::Pending || sandbox.status.suspension == Some(Suspension::Resuming))
             && self.volume_store().is_some()
-            && self.volumes_of(sandbox).filter_map(Volume::pinned_to).any(is_draining)
+            && self
+                .volumes_of(sandbox)
+                .filter_map(Volume::pinned_to)
+                .chain(sandbox.spec.template.pinned_to())
+                .any(is_draining)
     }
 
     /// The sandboxes that [are moving](Self::is_moving).
@@ -84,7 +88,9 @@ impl State {
             let current = generation == status.generation && !self.is_held_back(sandbox);
             // A drain never terminates a sandbox with volumes.
             let recreated = status.failure_policy == FailurePolicy::AutoRecreate
-                || sandbox.spec.template.volumes.is_some();
+                || sandbox.spec.template.volumes.is_some()
+                // A move would resume a paused one.
+                || (sandbox.spec.template.options().keep_files.is_some() && !status.is_paused());
             match status.phase {
                 Phase::Allocated | Phase::Running if current && recreated => {
                     // The sandboxes of a lost agent are about to be marked LOST and recovered.
@@ -97,7 +103,7 @@ impl State {
         })
     }
 
-    /// The frozen containers that a drain moves once their files are kept.
+    /// The containers that a drain moves once their files are kept.
     pub fn commits_for_drains(&self) -> impl Iterator<Item = &Sandbox> {
         let leaving = self.drains().flat_map(|(agent, _)| self.leaving(agent));
         leaving.filter_map(|(sandbox, leave)| {

@@ -16,7 +16,7 @@ use crate::image_name::{BlobDigest, ClusterImage};
 #[derive(Clone, Debug, Default)]
 #[cfg_attr(test, derive(PartialEq))]
 pub(super) struct Uses {
-    /// By tags and templates.
+    /// By tags, templates and other images.
     pub(super) images: Counts<ClusterImage>,
     /// By images, builds and jobs.
     blobs: Counts<(Label, BlobDigest)>,
@@ -40,7 +40,10 @@ impl Uses {
         change: i64,
     ) {
         match item {
-            Item::Image(image) => self.count_blobs(namespace, image.blobs.iter().copied(), change),
+            Item::Image(image) => {
+                self.count_blobs(namespace, image.blobs.iter().copied(), change);
+                image.base.iter().for_each(|base| self.images.add(base, change));
+            }
             Item::Build(build) => self.count_blobs(namespace, build.blobs(), change),
             Item::Tag(_, digest) | Item::SharedTag(_, digest) => {
                 self.images.add(&ClusterImage { namespace: namespace.clone(), digest: *digest }, change);

@@ -12,6 +12,7 @@ use crate::spec::SandboxSpec;
 use crate::status::wait::Need;
 
 use super::bare::{Impossible, NameIndex, packed};
+use super::layers::LayerMarks;
 use super::listing::{ListIndex, Terms};
 use super::usage::Counted;
 use super::warm::{WarmMark, warm_mark};
@@ -24,6 +25,7 @@ struct Traces {
     held: SmallVec<[Held; 1]>,
     live_on: Option<AgentId>,
     terms: Terms,
+    layer: LayerMarks,
 }
 
 impl Traces {
@@ -31,6 +33,7 @@ impl Traces {
         Self {
             terms: list_index.terms(sandbox),
             marks: Marks::of(sandbox),
+            layer: LayerMarks::of(sandbox),
             held: sandbox.status.held.clone(),
             live_on: sandbox.live_on().cloned(),
         }
@@ -153,6 +156,7 @@ impl State {
                 )));
             }
             self.mark(id, &sandbox.spec, Marks::default(), Marks::of(sandbox));
+            self.layers.update(id, &LayerMarks::default(), &LayerMarks::of(sandbox));
         }
         for (id, AgentAllocations { agent, held }) in agents {
             if !held.is_empty() {
@@ -190,6 +194,7 @@ impl State {
     /// Updates the indexes from a sandbox's old entries to its new ones.
     fn retrace(&mut self, id: &SandboxId, spec: &SandboxSpec, before: &Traces, after: &Traces) {
         self.mark(id, spec, before.marks, after.marks);
+        self.layers.update(id, &before.layer, &after.layer);
         self.list_index.update(id, &before.terms, &after.terms);
         if before.marks.named != after.marks.named {
             let namespace = &spec.name.namespace;

@@ -28,6 +28,7 @@ mod hashed;
 mod index;
 mod interner;
 mod jobs;
+mod layers;
 mod listing;
 mod lost_work;
 mod machines;
@@ -62,7 +63,7 @@ pub use agent::{Agent, AgentStatus};
 pub(crate) use bare::packed;
 pub use bare::{Impossible, NameIndex};
 pub(crate) use catalog::CatalogRecord;
-pub use catalog::FoundImage;
+pub use catalog::{FoundImage, MAX_BASES};
 pub use cluster::{Cluster, Restored};
 pub use copies::CopyVerdict;
 pub use drain::Drain;
@@ -72,6 +73,7 @@ pub use hashed::Hashed;
 use imbl::{OrdMap, OrdSet};
 pub(crate) use interner::Interner;
 pub use jobs::{Job, JobGroup, JobProgress, JobQueue};
+pub use layers::LayerVersion;
 pub use listing::{Facet, Listing, Search, StartOrder, StartPosition};
 pub use mass_loss::TOGETHER_NANOS;
 pub(crate) use meters::MeterRecord;
@@ -164,6 +166,7 @@ pub struct State {
     recoverable: OrdSet<SandboxId>,
     /// The LOST sandboxes of jobs and builds.
     lost_work: OrdSet<SandboxId>,
+    layers: layers::LayerIndex,
     /// The sandboxes that a secret or an egress policy may concern, by namespace.
     with_egress_options: OrdSet<(Label, SandboxId)>,
     /// What the sandboxes of each namespace use. The volume table counts storage.

@@ -61,6 +61,7 @@ impl State {
         if shape.volumes.is_some() && all().all(|volume| volume.pin.is_none()) {
             shape.volumes = Some([].into());
         }
+        shape.layer.take_if(|layer| layer.is_copied);
         QueueKey { shape, volumes }
     }
 
@@ -106,9 +107,10 @@ impl State {
             .map(|sandbox| sandbox.spec.template.shape())
     }
 
-    /// The PENDING sandboxes that have a pinned volume.
+    /// The PENDING sandboxes that have a pinned volume or layer.
     pub(crate) fn pending_with_pins(&self) -> impl Iterator<Item = &Sandbox> {
-        let queues = self.queues.iter().filter(|(key, _)| !key.shape.mounts().is_empty());
+        let queues =
+            self.queues.iter().filter(|(key, _)| !key.shape.mounts().is_empty() || key.shape.layer.is_some());
         queues.flat_map(|(_, queue)| self.sandboxes_of(queue))
     }
 
@@ -141,8 +143,11 @@ impl State {
     /// How many sandboxes will be served before this one, if no more arrive. Those that need something else of an agent,
     /// apart from their own volumes, do not count.
     pub(crate) fn place_in_queue(&self, sandbox: &Sandbox) -> usize {
-        let needs =
-            |shape: &Shape| Shape { volumes: shape.volumes.as_ref().map(|_| [].into()), ..shape.clone() };
+        let needs = |shape: &Shape| Shape {
+            volumes: shape.volumes.as_ref().map(|_| [].into()),
+            layer: None,
+            ..shape.clone()
+        };
         let (shape, namespace) = (needs(&sandbox.spec.template.shape()), &sandbox.spec.name.namespace);
         let alike = self.queues_of(&shape.pool).filter(|(other, _)| needs(other) == shape);
         let all = OrdMap::unions_with(alike.map(|(_, queue)| queue.by_namespace.clone()), Waiting::union);

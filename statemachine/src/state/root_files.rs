@@ -52,7 +52,8 @@ impl State {
 
     /// Whether a sandbox without a disk would start with files that it has written.
     pub fn has_kept_files(&self, sandbox: &Sandbox) -> bool {
-        sandbox.spec.template.kept_files.is_some() || self.volume_with_root(sandbox).is_some()
+        let spec = &sandbox.spec.template;
+        spec.kept_files.is_some() || spec.layer.is_some() || self.volume_with_root(sandbox).is_some()
     }
 
     /// Whether the agent of a sandbox's current generation has a feature for it.
@@ -71,9 +72,11 @@ impl State {
             && self.holder_offers(sandbox, Capabilities::KEEP_FILES)
     }
 
-    /// Whether a sandbox is frozen, and a restart has to wait until its files are kept.
+    /// Whether a sandbox is frozen or keeps its files, and a move has to wait until the store has taken them.
     pub fn awaits_commit(&self, sandbox: &Sandbox) -> bool {
         let status = &sandbox.status;
-        status.is_suspended() && status.cause().save != SaveState::FilesKept && self.needs_commit(sandbox)
+        (status.is_suspended() || self.keeps_layer(sandbox))
+            && status.cause().save != SaveState::FilesKept
+            && self.needs_commit(sandbox)
     }
 }

@@ -269,6 +269,11 @@ impl Status {
         is_asleep && self.cause().kind == CauseKind::Idle
     }
 
+    /// Whether it was suspended until its processes ended.
+    pub(crate) fn is_interrupted(&self) -> bool {
+        self.is_stopped() && self.cause().kind == CauseKind::Interrupted
+    }
+
     /// Whether it was running until a fork suspended it.
     pub fn is_suspended_for_fork(&self) -> bool {
         (self.is_suspended() || self.is_saved()) && self.cause().kind == CauseKind::Fork
@@ -410,8 +415,8 @@ impl Sandbox {
     pub fn wakes_on_use(&self) -> bool {
         let status = &self.status;
         let resumes = self.expiry_policy().is_some_and(|policy| policy.auto_resume);
-        status.idle_timed_out()
-            || (resumes && status.is_paused() && (status.is_suspended() || status.is_saved()))
+        let can_resume = status.is_suspended() || status.is_saved() || status.is_interrupted();
+        status.idle_timed_out() || (resumes && status.is_paused() && can_resume)
     }
 
     /// Whether it was resumed less than its idle timeout ago. Its agent may report it as idle all the same: the report may be
@@ -438,7 +443,11 @@ impl Sandbox {
         // The failure of a job repeats the reason. A machine volume may lose its memory, and be emptied.
         let extras = usize::from(template.job.or(template.build).is_some())
             + usize::from(template.machine_mount().is_some());
-        1 + template.mounts().len() + 2 * extras + usize::from(template.kept_files.is_some())
+        let has_layer = template.layer.is_some()
+            || template.options().keep_files.is_some()
+            || template.kept_files.is_some()
+            || self.status.suspension.is_some();
+        1 + template.mounts().len() + 2 * extras + 2 * usize::from(has_layer)
     }
 
     pub(crate) fn digest(&self) -> Digest {

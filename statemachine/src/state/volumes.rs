@@ -205,7 +205,12 @@ impl State {
 
     /// The flags that `agents remove` needs for a lost agent that holds sandboxes, for advice.
     pub(crate) fn removal_flags(&self, agent: &AgentId) -> &'static str {
-        if self.volumes.pinned.contains_key(agent) { "--fenced --discard-volumes" } else { "--fenced" }
+        let has_layers = self.layers_on(agent).any(|sandbox| sandbox.spec.template.pinned_to().is_some());
+        if has_layers || self.volumes.pinned.contains_key(agent) {
+            "--fenced --discard-volumes"
+        } else {
+            "--fenced"
+        }
     }
 
     /// The volumes that were created from a snapshot.

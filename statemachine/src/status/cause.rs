@@ -35,6 +35,8 @@ pub enum CauseKind {
     OutOfMemory,
     /// A drain has suspended it, to move it with its memory.
     Drain,
+    /// It was suspended, and its processes have ended. A resume starts it with its files.
+    Interrupted,
 }
 
 /// What has been saved of a sandbox since it was frozen.

@@ -83,6 +83,7 @@ pub fn every_kind() -> Entry {
         ttl: None,
         resources: None,
         image: None,
+        keep_files: None,
         envs: None,
         on_expiry: None,
         egress: None,
@@ -226,6 +227,7 @@ fn number(kind: &EventKind) -> u32 {
         EventKind::SandboxFilesKept(_) => 45,
         EventKind::Backup(_) => 46,
         EventKind::TimeCorrected { .. } => 47,
+        EventKind::SandboxLayerChanged { .. } => 48,
     }
 }
 

@@ -378,6 +378,7 @@ fn update(words: &Words) -> SandboxUpdate {
         ttl: None,
         resources: None,
         image: None,
+        keep_files: None,
         envs: None,
         on_expiry: None,
         egress: None,

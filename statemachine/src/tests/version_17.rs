@@ -92,7 +92,7 @@ fn the_options_and_changes_of_containers_keep_their_bytes() {
         envs: None,
         queue: None,
         files_only: Some(()),
-        image: Some(ImageContent { digest, media_type, blobs: Vec::new() }.into()),
+        image: Some(ImageContent { digest, media_type, base: None, blobs: Vec::new() }.into()),
         ttl: None,
         wait: None,
     };

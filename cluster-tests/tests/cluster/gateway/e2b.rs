@@ -141,7 +141,7 @@ async fn only_an_explicit_kill_overrides_the_expiry_of_a_template() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs root, crun and bash-static"]
-async fn a_timeout_that_keeps_only_files_needs_a_snapshot_with_a_disk() {
+async fn a_timeout_keeps_only_the_files_with_or_without_a_disk() {
     let containers = Containers::start().await;
     let http = containers.gateways.http(0);
     for template in ["base", "disk"] {
@@ -150,12 +150,21 @@ async fn a_timeout_that_keeps_only_files_needs_a_snapshot_with_a_disk() {
         let path = format!("/sandboxes/{}/snapshots", id_of(&source));
         http.post(&path, &json!({ "name": format!("of-{template}") })).await.json(201);
     }
-    let pausing = |snapshot: &str, keeps_memory: bool| json!({ "templateID": snapshot, "timeout": 600, "autoPause": true, "autoPauseMemory": keeps_memory });
-    let refusal = http.post("/sandboxes", &pausing("of-base", false)).await.json(400);
-    assert_eq!(refusal["reason"], "NO_DISK");
-    assert!(refusal["message"].as_str().unwrap().contains("template update base --disk"), "{refusal}");
-    http.post("/sandboxes", &pausing("of-base", true)).await.json(201);
-    http.post("/sandboxes", &pausing("of-disk", false)).await.json(201);
+    for template in ["base", "of-base", "of-disk"] {
+        let body =
+            json!({ "templateID": template, "timeout": 600, "autoPause": true, "autoPauseMemory": false });
+        let created = http.post("/sandboxes", &body).await.json(201);
+        let id = id_of(&created);
+        containers.cluster.cli(&format!("exec {id} -- echo kept >/tmp/note")).await;
+        http.post(&format!("/sandboxes/{id}/timeout"), &json!({ "timeout": 1 })).await.json(204);
+        containers.cluster.cli(&format!("wait {id} --for stopped")).await;
+        http.post(&format!("/sandboxes/{id}/connect"), &json!({ "timeout": 600 })).await.json(201);
+        assert_eq!(
+            containers.cluster.cli(&format!("exec {id} -- cat /tmp/note")).await,
+            "kept\n",
+            "{template}"
+        );
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

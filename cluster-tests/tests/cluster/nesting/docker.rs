@@ -13,10 +13,12 @@ use crate::builds::harness::{docker_root, options, pack};
 use crate::egress::world::World;
 use crate::gateway::harness::Gateways;
 use crate::gateway::latency::{report, seconds};
+use crate::oci::reboot::reboot;
 use crate::steps::{SCRIPTS, step};
 use crate::templates::wait_pool;
 
 const SCRIPT: &str = "nesting/docker.sh";
+const COMPARISON: &str = "nesting/comparison.sh";
 const ROUNDS: usize = 7;
 
 /// A cluster that has the template, beside the servers that its containers reach.
@@ -59,6 +61,10 @@ fn the_installed_template_runs_docker() {
         cluster.start_agent(0);
         cluster.wait_ready().await;
         step(cluster, SCRIPT, &["after_the_restart", &gateways.domain(0)]).await;
+
+        step(cluster, COMPARISON, &["before_the_reboot"]).await;
+        reboot(cluster).await;
+        step(cluster, COMPARISON, &["after_the_reboot"]).await;
 
         cluster.stop_agent(0);
         cluster.agents[0].flags.push("--userns".to_owned());

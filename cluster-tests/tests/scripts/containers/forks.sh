@@ -73,7 +73,7 @@ expiry_and_commands_wait_for_a_copy() {
     wait "$fork"
     prints kept cat note
     prints kept inside copy 'cat /note'
-    eventually refuses 'not found' sk get source
+    eventually refuses NOT_FOUND sk get source
     terminate copy
 }
 

@@ -83,7 +83,9 @@ a_drain_keeps_what_it_cannot_save() {
     refuses 'cannot save' sk suspend box
     prints '*SUSPENDED(unsaved)*' sk list
     agent=$(agent_of box)
-    sk agents drain "$agent"
+    refuses 'left on' sk agents drain "$agent" --deadline 3s
+    prints '*SUSPENDED(unsaved)*' sk list
+    "$BINARY" agents drain "$agent" --terminate
     sk agents uncordon "$agent"
     prints kept inside box 'cat /note'
     terminate box

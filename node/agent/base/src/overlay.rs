@@ -27,6 +27,9 @@ pub struct Overlay {
     /// A renamed directory is copied, so that the writable layer can be exported.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub no_redirects: bool,
+    /// A directory of a lower layer can be renamed. This needs root.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub redirects: bool,
     /// All files report the overlay's device, and not that of their layer. CRIU finds watched files by it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub one_device: bool,
@@ -38,15 +41,22 @@ impl Overlay {
         let (upper, work) = (File::open(&self.upper)?, File::open(&self.work)?);
         // An index or metadata-only copies would tie the writable layer to this host's copy of the image.
         let options = format!(
-            ",upperdir={},workdir={},index=off,metacopy=off{}{}{}{}",
+            ",upperdir={},workdir={},index=off,metacopy=off{}{}{}{}{}",
             upper.as_raw_fd(),
             work.as_raw_fd(),
             if self.volatile { ",volatile" } else { "" },
             if self.rootless { ",userxattr" } else { "" },
             if self.no_redirects { ",redirect_dir=nofollow" } else { "" },
+            if self.redirects { ",redirect_dir=on" } else { "" },
             if self.one_device { ",xino=on" } else { "" },
         );
         mount_overlay(&self.lower, &options, target)
+    }
+
+    /// Mounts it read-only on an empty directory. See [`Self::mount`].
+    pub fn mount_read_only(&self, target: &Path) -> io::Result<()> {
+        let layers = [std::slice::from_ref(&self.upper), &self.lower].concat();
+        mount_overlay(&layers, if self.rootless { ",userxattr" } else { ",redirect_dir=follow" }, target)
     }
 
     /// Mounts it outside every mount table, and opens its root. Closing the file unmounts it, also in a crash.

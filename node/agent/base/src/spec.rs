@@ -47,6 +47,9 @@ pub struct SandboxSpec {
     /// The store's name of the cluster image that `image` stands for.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cluster_image: Option<String>,
+    /// It continues with the writable layer that this generation has created.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub layer_generation: Option<u64>,
     /// It has no files, and runs only the steps of a build.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub build: bool,

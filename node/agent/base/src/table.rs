@@ -187,6 +187,8 @@ pub struct StartFailure {
     pub memory_lost: bool,
     /// That memory was intact, so its other copies can still be restored.
     pub memory_consumed: bool,
+    /// The writable layer that it was to continue with is gone.
+    pub layer_lost: bool,
 }
 
 /// Who has killed a sandbox for a shortage.

@@ -129,6 +129,10 @@ pub struct Container<'a> {
     pub check: &'a (dyn Fn(u64) -> io::Result<()> + Sync),
     /// The directories of its own container engines, which are outside the overlay.
     pub nested: &'a [NestedData],
+    /// How many of its image's uppermost layers are unpacked in `upper`, and not mounted.
+    pub unpacked_layers: usize,
+    /// Makes the next write to a file update its change time, also through a shared mapping. A [`crate::History`] needs it.
+    pub track_writes: Option<fn(&File) -> io::Result<()>>,
 }
 
 /// The data directory of a container engine in a nesting container.
@@ -155,7 +159,7 @@ impl<'a> Container<'a> {
         is_rootless: bool,
         check: &'a (dyn Fn(u64) -> io::Result<()> + Sync),
     ) -> Self {
-        Self { upper, root, is_rootless, check, nested: &[] }
+        Self { upper, root, is_rootless, check, nested: &[], unpacked_layers: 0, track_writes: None }
     }
 }
 

@@ -21,7 +21,7 @@ mod log;
 mod plan;
 
 pub use cache::Cache;
-pub use commit::{commit, replaced_layers};
+pub use commit::{History, commit, commit_layers, commit_since, replaced_layers};
 pub use context::{
     context_fingerprint, digest_of_archive, pack_context, pack_context_except, read_from_archive,
 };

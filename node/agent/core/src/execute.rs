@@ -28,7 +28,7 @@ use sandkeeper_agent_base::table::Phase;
 use sandkeeper_agent_jobs::Jobs;
 use sandkeeper_agent_runtimes::history::Histories;
 use sandkeeper_agent_runtimes::readiness::Marks;
-use sandkeeper_agent_runtimes::runtime::{Runtime, RuntimeFault};
+use sandkeeper_agent_runtimes::runtime::{LayerId, Runtime, RuntimeFault};
 use sandkeeper_async::{Backoff, blocking};
 use sandkeeper_failpoints::{Mark, mark};
 use sandkeeper_proto::v1;
@@ -381,6 +381,13 @@ impl Executor {
                 self.send(session, parts);
             }
             Action::ApplyVolumePlan { source, plan } => self.apply_volume_plan(source, plan),
+            Action::KeepLayer { sandbox_id, generation } => {
+                self.runtime
+                    .layers()
+                    .iter()
+                    .for_each(|layers| layers.keep(LayerId::new(&sandbox_id, generation)));
+            }
+            Action::ApplyLayerPlan(plan) => self.apply_layer_plan(plan),
             Action::Track { .. }
             | Action::Welcomed { .. }
             | Action::Processed { .. }
@@ -398,6 +405,15 @@ impl Executor {
         if let Some(volumes) = &mut self.volumes {
             volumes.apply(source, cluster_id, plan);
         }
+    }
+
+    fn apply_layer_plan(&self, plan: v1::LayerPlan) {
+        let Some(layers) = self.runtime.layers() else { return };
+        layers.follow(plan);
+        self.spawn(async move {
+            layers.collect().await;
+            None
+        });
     }
 
     /// Waits until the next [`Self::flush`] has a new volume inventory to send. Cancel-safe.

@@ -41,6 +41,7 @@ const PAUSE: Duration = Duration::from_secs(1);
 enum Remedy {
     JobData,
     BuildSteps,
+    CopiedLayers,
     UnusedImages,
     OldActivity,
     ExitedSandboxes,
@@ -48,9 +49,10 @@ enum Remedy {
 }
 
 /// The least harmful comes first. Cached volumes are not listed, because they go long before pressure begins.
-const REMEDIES: [Remedy; 6] = [
+const REMEDIES: [Remedy; 7] = [
     Remedy::JobData,
     Remedy::BuildSteps,
+    Remedy::CopiedLayers,
     Remedy::UnusedImages,
     Remedy::OldActivity,
     Remedy::ExitedSandboxes,
@@ -183,6 +185,7 @@ impl Monitor {
                         images.empty_build_cache().await;
                     }
                 }
+                Remedy::CopiedLayers => self.delete_copied_layers().await,
                 Remedy::UnusedImages => self.delete_images().await,
                 Remedy::OldActivity => self.delete_activity().await,
                 Remedy::ExitedSandboxes => self.clear_exited().await,
@@ -190,6 +193,16 @@ impl Monitor {
             }
         }
         Outcome::NoVictim
+    }
+
+    async fn delete_copied_layers(&self) {
+        let Some(layers) = self.runtime.layers() else { return };
+        for layer in layers.copied() {
+            if !self.pressure_lasts().await {
+                return;
+            }
+            layers.evict_copied(layer).await;
+        }
     }
 
     async fn delete_activity(&self) {

@@ -98,12 +98,8 @@ impl ClusterClient {
 
     /// Uploads those files, given with their digests, that the namespace lacks. The caller must limit the time.
     pub async fn publish(&self, namespace: &str, files: &[(&str, &Path)]) -> Result<(), Status> {
-        let keep = |channel| {
-            let names = files.iter().map(|(digest, _)| (*digest).to_owned()).collect();
-            let request = v1::KeepBlobsRequest { namespace: namespace.to_owned(), names };
-            async move { in_time(BlobServiceClient::new(channel).keep_blobs(request)).await }.boxed()
-        };
-        let mut present: BTreeSet<_> = self.call(keep).await?.into_inner().blobs.into_keys().collect();
+        let mut present =
+            self.keep(namespace, files.iter().map(|(digest, _)| (*digest).to_owned()).collect()).await?;
         let mut uploads = Vec::new();
         for &(digest, path) in files {
             if present.insert(digest.to_owned()) {
@@ -111,6 +107,15 @@ impl ClusterClient {
             }
         }
         stream::iter(uploads).buffer_unordered(UPLOADS).try_collect().await
+    }
+
+    /// Returns those of these blobs that a namespace has, which then stay for a while.
+    pub async fn keep(&self, namespace: &str, digests: Vec<String>) -> Result<BTreeSet<String>, Status> {
+        let keep = |channel| {
+            let request = v1::KeepBlobsRequest { namespace: namespace.to_owned(), names: digests.clone() };
+            async move { in_time(BlobServiceClient::new(channel).keep_blobs(request)).await }.boxed()
+        };
+        Ok(self.call(keep).await?.into_inner().blobs.into_keys().collect())
     }
 
     async fn call<'a, T>(

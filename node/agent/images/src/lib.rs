@@ -77,7 +77,7 @@ use sandkeeper_proto::v1;
 use sandkeeper_volumes::Reserve;
 pub use saved::{SavedBlob, SavedImages};
 pub use store::containerd::{UNPACK, containers, prepare_snapshot, writable_layer};
-pub use store::local::{Layers, unpack_nested};
+pub use store::local::{Layers, unpack_into, unpack_nested};
 use tokio::sync::watch;
 use tracing::Instrument;
 

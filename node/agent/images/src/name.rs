@@ -98,7 +98,7 @@ impl ImageName {
     }
 
     /// The same repository, pinned to a digest. This name does not depend on any tag.
-    pub(super) fn pinned(&self, digest: &str) -> Self {
+    pub fn pinned(&self, digest: &str) -> Self {
         Self(self.0.clone_with_digest(digest.to_owned()))
     }
 

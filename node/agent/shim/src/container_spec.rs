@@ -46,6 +46,12 @@ pub struct ContainerSpec {
     /// The store's name of its image.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub image: String,
+    /// That image's name with its digest.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub pinned_image: String,
+    /// The uppermost layers of that image, if they are unpacked in the writable layer instead of being mounted.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub unpacked_layers: Vec<PathBuf>,
     /// The images that it mounts.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub image_mounts: Vec<MountedImage>,
@@ -58,6 +64,13 @@ pub struct ContainerSpec {
     /// The agent's descriptor of a mount namespace that is quicker to copy than the host's. It lasts only for the start.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub mount_namespace: Option<PathBuf>,
+}
+
+impl ContainerSpec {
+    /// All layers of its image, the uppermost first.
+    pub fn image_layers(&self) -> Vec<PathBuf> {
+        [&self.unpacked_layers[..], &self.overlay.lower].concat()
+    }
 }
 
 /// An image whose files a container binds.

@@ -51,6 +51,7 @@ mod oom;
 mod output;
 pub mod rootless;
 pub mod runner;
+pub mod seal;
 mod second_stage;
 pub mod shown_limits;
 pub mod small_program;

@@ -17,7 +17,7 @@ use super::children::{clear, next_ended};
 use super::second_stage::{self, FAILED, UNABLE};
 use super::thawing::{self, Thawing};
 use super::watch::{Watch, Workload, notify_agent, there, this_process};
-use super::{Outcome, SandboxDir, ShimSpec, StageError, container, kill_marked};
+use super::{Outcome, SandboxDir, ShimSpec, StageError, container, kill_marked, seal};
 
 /// Runs the sandbox whose `spec.json` this is, from its start to its end.
 pub(super) fn run(spec_path: &Path) -> Result<(), StageError> {
@@ -50,6 +50,12 @@ pub(super) fn run(spec_path: &Path) -> Result<(), StageError> {
     dir.write_exit(&watch.exit_record(outcome, out_of_memory))?;
     if failed {
         notify_agent("failed");
+    }
+    // The agent seals the layers of other containers, but it has stopped by now.
+    if let Some(layer) = seal::layer_dir(&spec).filter(|_| watch.is_interrupted()) {
+        seal::begin(layer)
+            .and_then(|pending| seal::complete(pending.into_iter().collect()))
+            .map_err(StageError::of("cannot sync the container's files"))?;
     }
     Ok(())
 }

@@ -99,6 +99,11 @@ impl<'a> Watch<'a> {
         self.kill_at.is_some()
     }
 
+    /// Whether the host is shutting down.
+    pub(super) fn is_interrupted(&self) -> bool {
+        self.interrupted
+    }
+
     /// The record of a workload that has ended. An interrupted one gets no exit code: many exit with 0 on SIGTERM, and
     /// would then count as finished and not be recreated.
     pub fn exit_record(&self, outcome: Outcome, out_of_memory: bool) -> ExitRecord {

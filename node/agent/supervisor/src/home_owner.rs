@@ -9,7 +9,7 @@ use std::os::unix::fs::{MetadataExt as _, fchown, lchown};
 use std::path::{Component, Path, PathBuf};
 use std::rc::Rc;
 
-use rustix::fs::{Mode, OFlags, mkdirat, openat};
+use rustix::fs::{Mode, OFlags, XattrFlags, lgetxattr, lsetxattr, mkdirat, openat};
 use rustix::io::Errno;
 
 use crate::home::VOLUME;
@@ -36,18 +36,37 @@ impl Owner {
     }
 }
 
+/// The attribute of a volume's directory that has the user ID of its last hand-over. Sandboxes cannot see it.
+const LAST_USER: &str = "trusted.sandkeeper.user";
+
 /// Gives `user` the directory `volume`. If another user had it, as after a change of the image, that one's files follow.
 pub fn hand_over(volume: &Path, user: Owner) -> io::Result<()> {
     let previous = Owner::of(&fs::symlink_metadata(volume)?);
-    // Any write would cause another checkpoint.
-    if previous == user {
-        return Ok(());
-    }
-    if previous.uid != user.uid {
+    // A user who gives its own home away, as to a service, must find the files as it has left them.
+    if previous.uid != user.uid && last_user(volume) != Some(user.uid) {
         replace_owner(volume, previous, user)?;
     }
     // This comes last, so that the next start completes a change that was interrupted.
-    lchown(volume, Some(user.uid), Some(user.gid))
+    claim(volume, user)
+}
+
+/// Gives `user` the directory `volume`, and none of its files.
+pub fn claim(volume: &Path, user: Owner) -> io::Result<()> {
+    // Any write would cause another checkpoint.
+    if Owner::of(&fs::symlink_metadata(volume)?) != user {
+        lchown(volume, Some(user.uid), Some(user.gid))?;
+    }
+    if last_user(volume) != Some(user.uid) {
+        // A full volume must still start. The owner of the directory then stands in for the attribute.
+        let _ = lsetxattr(volume, LAST_USER, &user.uid.to_be_bytes(), XattrFlags::empty());
+    }
+    Ok(())
+}
+
+fn last_user(volume: &Path) -> Option<u32> {
+    let mut value = [0; 4];
+    lgetxattr(volume, LAST_USER, &mut value).ok()?;
+    Some(u32::from_be_bytes(value))
 }
 
 fn replace_owner(top: &Path, previous: Owner, user: Owner) -> io::Result<()> {
@@ -96,6 +115,20 @@ mod tests {
     use std::os::unix::fs::symlink;
 
     use super::*;
+
+    #[test]
+    #[ignore = "needs root"]
+    fn a_user_who_has_given_its_files_away_does_not_get_them_back() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("file");
+        hand_over(dir.path(), Owner::new(0, 0)).unwrap();
+        fs::write(&file, "").unwrap();
+        for path in [dir.path(), &file] {
+            lchown(path, Some(5), Some(5)).unwrap();
+        }
+        hand_over(dir.path(), Owner::new(0, 0)).unwrap();
+        assert_eq!(Owner::of(&file.metadata().unwrap()), Owner::new(5, 5));
+    }
 
     #[test]
     #[ignore = "needs root"]

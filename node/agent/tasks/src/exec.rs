@@ -14,6 +14,7 @@ use super::input::{InputBuffer, Space};
 use super::{Down, Failure, Tunnel, Up, legacy};
 use sandkeeper_agent_activity::{self as activity, Recorder, Recording};
 use sandkeeper_agent_runtimes::runtime::Tasks;
+use sandkeeper_agent_runtimes::runtime::exec::ExecError;
 use sandkeeper_agent_runtimes::runtime::supervisor::{Channel, Inputs, Outputs, Task};
 
 /// A message that waits for the supervisor.
@@ -31,7 +32,13 @@ pub(super) async fn run(
     if task.task.is_none() {
         return Err(Failure::too_old());
     }
-    let Some(connection) = runtime.connect(sandbox_id).await? else {
+    let reads_layer =
+        matches!(&task.task, Some(v1::exec_task::Task::ReadFiles(read)) if read.user.is_empty());
+    let connection = match runtime.connect(sandbox_id).await {
+        Err(ExecError::NotRunning) if reads_layer && runtime.layers().is_some() => None,
+        connected => connected?,
+    };
+    let Some(connection) = connection else {
         return legacy::run(tunnel, buffer, runtime, sandbox_id, task).await;
     };
     relay(tunnel, buffer, connection, &task, recorder).await

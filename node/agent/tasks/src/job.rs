@@ -31,11 +31,9 @@ pub(super) async fn commit(
     runtime: &dyn Tasks,
     sandbox_id: &str,
     namespace: &str,
+    task: v1::LayerCommitTask,
 ) -> Result<(), Failure> {
-    let committed = async {
-        let image_digest = Box::pin(runtime.commit(sandbox_id, namespace)).await?;
-        Ok(v1::TaskResult { image_digest, ..v1::TaskResult::default() })
-    };
+    let committed = async { Ok(runtime.run_commit(sandbox_id, namespace, task).await?) };
     respond(tunnel, committed).await
 }
 

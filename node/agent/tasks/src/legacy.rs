@@ -1,4 +1,5 @@
-//! Commands and copies in a container that has no supervisor: one that release 0.1.0 started, or an adopted one.
+//! Commands and copies in a container that has no supervisor: one that release 0.1.0 started, an adopted one, or one that
+//! no longer runs.
 
 use std::time::Duration;
 

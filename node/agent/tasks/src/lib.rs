@@ -93,6 +93,8 @@ pub enum Purpose {
     Activity(Arc<dyn Runtime>, Activity, String, v1::ActivityRequest),
     /// An image of a container's files, for this namespace.
     Commit(Arc<dyn Runtime>, String, String),
+    /// The same, with options.
+    CommitLayer(Arc<dyn Runtime>, String, String, v1::LayerCommitTask),
     /// The pull of an image.
     Pull {
         /// The agent's images.
@@ -140,6 +142,20 @@ impl Purpose {
     ) -> Self {
         match (request, sandbox) {
             (Some(Message::Resume(resume)), _) => Self::Resume(runtime, resume, caller.owner),
+            // The caller then repeats it as a plain task, which can read the files of a container that does not run.
+            (
+                Some(Message::Open(v1::ExecStart {
+                    task: Some(v1::ExecTask { task: Some(Task::ReadFiles(_)), .. }),
+                    ..
+                })),
+                _,
+            ) if runtime.layers().is_some()
+                && sandbox.is_none_or(|sandbox| {
+                    matches!(sandbox.phase, Phase::Exited { .. } | Phase::Failed(_))
+                }) =>
+            {
+                Self::Unknown
+            }
             (Some(Message::Open(v1::ExecStart { task: Some(task), .. })), Some(sandbox)) => match task.task {
                 Some(Task::Connect(_)) if sandbox.phase != Phase::Running => Self::NotRunning,
                 None
@@ -149,7 +165,8 @@ impl Purpose {
                     | Task::Build(_)
                     | Task::BuildLog(_)
                     | Task::EgressLog(_)
-                    | Task::Commit(_),
+                    | Task::Commit(_)
+                    | Task::CommitLayer(_),
                 ) => Self::Unknown,
                 Some(_) => Self::Open(runtime, Arc::clone(&sandbox.order.spec), Box::new(task), caller),
             },
@@ -386,7 +403,10 @@ async fn work(
             Box::pin(activity::send(&tunnel.up, &*runtime, &kept, &sandbox_id, request)).await
         }
         Ok(Purpose::Commit(runtime, sandbox_id, namespace)) => {
-            job::commit(tunnel, &*runtime, &sandbox_id, &namespace).await
+            job::commit(tunnel, &*runtime, &sandbox_id, &namespace, v1::LayerCommitTask::default()).await
+        }
+        Ok(Purpose::CommitLayer(runtime, sandbox_id, namespace, task)) => {
+            job::commit(tunnel, &*runtime, &sandbox_id, &namespace, task).await
         }
         Ok(Purpose::Pull { images, namespace, image }) => {
             job::pull(tunnel, &images, &namespace, &image).await

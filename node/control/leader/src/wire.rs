@@ -109,6 +109,7 @@ pub fn wire_options(options: &SandboxOptions) -> Option<Box<v1::SandboxOptions>>
         nesting: options.nesting.is_some(),
         show_limits: options.show_limits.is_some(),
         save_memory: options.save_memory.is_some(),
+        keep_files: options.keep_files.is_some(),
         no_activity: options.no_activity.is_some(),
         idle_cpu_millis: options.idle_cpu_millis.unwrap_or(0),
         mount_hosts: options.host_mounts().iter().map(ToString::to_string).collect(),

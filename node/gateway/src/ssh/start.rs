@@ -168,15 +168,7 @@ impl Start<'_> {
                 Ok(resumed)
             }
             Phase::Failed if attempts.has_started && (has_memory || !attempts.was_restore) => {
-                let advice = if has_memory {
-                    self.cold_advice()
-                } else if cannot_start {
-                    format!(
-                        "log in again to retry, or run `spinup {name} --cold`, which erases the files outside its volumes"
-                    )
-                } else {
-                    "log in again to retry".to_owned()
-                };
+                let advice = if has_memory { self.cold_advice() } else { "log in again to retry".to_owned() };
                 Err(BoxError::Other(format!(
                     "box {name} failed to start: {}; {advice}",
                     cause(&sandbox.reason)

@@ -91,7 +91,11 @@ pub fn what_is_left(agent: &v1::Agent) -> String {
     let sandboxes = agent.allocated.unwrap_or_default().slots;
     let plural = if sandboxes == 1 { "" } else { "es" };
     let volumes = human::count(agent.pinned_volumes as usize, "pinned volume");
-    format!("{} has {sandboxes} sandbox{plural} and {volumes}", agent.agent_id)
+    let layers = match agent.pinned_layers as usize {
+        0 => String::new(),
+        count => format!(", and the only copy of the files of {}", human::count(count, "container")),
+    };
+    format!("{} has {sandboxes} sandbox{plural} and {volumes}{layers}", agent.agent_id)
 }
 
 /// `setup --at-shutdown`.
@@ -116,5 +120,5 @@ pub async fn at_shutdown(step: ShutdownStep) -> Result<(), CliError> {
 
 /// Whether nothing is left on an agent.
 pub fn agent_is_empty(agent: &v1::Agent) -> bool {
-    agent.allocated.unwrap_or_default().slots == 0 && agent.pinned_volumes == 0
+    agent.allocated.unwrap_or_default().slots == 0 && agent.pinned_volumes == 0 && agent.pinned_layers == 0
 }

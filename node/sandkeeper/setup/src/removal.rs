@@ -197,7 +197,7 @@ pub async fn remove_agent(admin: &Client, agent: &v1::Agent, args: &RemovalArgs)
     note(format!("Removing the agent {name}"));
     // A repeat needs the agent's record, so the revocation comes first. If a flag is missing, the cluster explains that.
     let is_released = args.fenced || agent.allocated.unwrap_or_default().slots == 0;
-    if is_released && (args.discard_volumes || agent.pinned_volumes == 0) {
+    if is_released && (args.discard_volumes || agent.pinned_volumes + agent.pinned_layers == 0) {
         admin.revoke_certificates(format!("agent/{name}")).await?;
     }
     let request = v1::RemoveAgentRequest {

@@ -138,8 +138,12 @@ impl Draft {
                 ));
             }
             self.require_blobs(cause, namespace, blobs.iter().copied())?;
-            let content =
-                ImageContent { digest, media_type: content.media_type.clone(), blobs: Vec::from_iter(blobs) };
+            if let Some(base) = &content.base
+                && self.state().image_at(&base.namespace, &ItemKey::Image(base.digest)).is_none()
+            {
+                return Err(Rejection::ImageNotFound(base.digest.to_string()));
+            }
+            let content = ImageContent { blobs: Vec::from_iter(blobs), ..content.clone() };
             self.push_catalog(
                 cause,
                 namespace,

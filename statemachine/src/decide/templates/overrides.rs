@@ -88,6 +88,7 @@ fn merged_template(base: &SharedSpec, own: &SharedSpec, from: &FromTemplate) -> 
     // A job may have to wait in its sandbox for the leader.
     if own.job.is_some() {
         (options.idle, options.on_expiry) = (None, own.options().on_expiry);
+        options.keep_files = None;
     }
     let mode = own.network.mode.or(base.network.mode);
     let mode = mode.or(options.controls_egress().then_some(NetworkMode::Bridge));
@@ -119,6 +120,8 @@ fn merged_template(base: &SharedSpec, own: &SharedSpec, from: &FromTemplate) -> 
         lifetime_end: None,
         run_limit: None,
         kept_files: None,
+        layer: None,
+        lost_files: None,
         agent_selector: overlaid(&base.agent_selector, &own.agent_selector),
     }
 }

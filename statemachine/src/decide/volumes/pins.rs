@@ -46,6 +46,7 @@ impl Draft {
         };
         if let Some(holder) = self.holder_of(&volume).filter(|_| volume.attached.is_some()) {
             self.discard_memory(cause, &holder, &why);
+            self.keep_layer_if_wanted(cause, &holder);
             self.fail(cause, &holder, None, None, &why);
         } else {
             self.break_pin(cause, &volume, &why);

@@ -117,6 +117,9 @@ fn version_5_matches_its_golden_file() {
         "image",
         "host_dirs",
         "ttl",
+        "layer",
+        "lost_files",
+        "keep_files",
     ];
     let text =
         later.iter().fold(kinds.join("\n"), |text, field| text.replace(&format!("{field}: None, "), ""));

@@ -210,11 +210,16 @@ fn a_drain_moves_a_running_machine_with_its_memory_if_another_agent_can_restore_
     assert_eq!(world.memory_of("box"), Some("k1".into()), "a restore is waited for");
 
     upgraded.must(Command::RegisterAgent(Box::new(vm_agent("a2", "q10"))));
+    upgraded.keep_house();
+    assert_eq!(upgraded.place_of("box"), "PENDING a1", "it restarts");
+
     full.hear("box", ReportedState::SaveFailed { reason: "disk full".into() });
-    for mut world in [upgraded, full] {
-        world.keep_house();
-        assert_eq!(world.place_of("box"), "PENDING a1", "it restarts");
-    }
+    full.keep_house();
+    assert_eq!(full.place_of("box"), "RUNNING a1");
+    full.now = full.now.plus(31 * SECOND);
+    full.keep_house();
+    full.save("box", "k1");
+    assert_eq!((full.place_of("box"), full.memory_of("box")), ("ALLOCATED a2".into(), Some("k1".into())));
 }
 
 #[test]

@@ -14,11 +14,14 @@ use rand::rngs::StdRng;
 use rand::seq::IndexedRandom as _;
 use rand::{RngExt, SeedableRng};
 use sandkeeper_client::v1::{self, Phase, Suspension};
+use test_containerd::Archive;
 use test_networks::alone;
 use tokio::time::sleep;
 
-use self::rules::{Flag, Model, Operation, State};
-use crate::builds::harness::{BASE, start};
+use self::rules::{Flag, Model, Operation, Root, State};
+use super::reboot;
+use super::rootless::Dev;
+use crate::builds::harness::{BASE, import, start};
 
 const MOST_SANDBOXES: usize = 6;
 const TIMEOUT: Duration = Duration::from_mins(3);
@@ -26,15 +29,16 @@ const HOUR: i64 = 3_600_000_000_000;
 const RETENTION: i64 = 50 * HOUR;
 const RESUME_TTL: i64 = 70 * HOUR;
 /// Each flag with its probability.
-const FLAGS: [(Flag, f64, &str); 6] = [
+const FLAGS: [(Flag, f64, &str); 7] = [
     (Flag::SaveMemory, 0.2, "--save-memory"),
     (Flag::Nesting, 0.3, "--nesting"),
     (Flag::Home, 0.25, "--home-size 32MiB"),
     (Flag::Disk, 0.12, "--disk 64MiB"),
     (Flag::IdleTimeout, 0.3, "--idle-timeout 4s"),
     (Flag::PauseOnExpiry, 0.5, "--on-expiry suspend --paused-retention 50h --resume-ttl 70h"),
+    (Flag::KeepFiles, 0.3, "--keep-files"),
 ];
-const LOOK: &str = "for log in /log /var/lib/docker/log /home/agent/log; do echo $(cat $log); done; ls /bin | grep -cx vi; \
+const LOOK: &str = "for log in /log /tree*/log /var/lib/docker/log /home/agent/log; do echo $(cat $log); done; ls /bin | grep -cx vi; \
     pidof tail | wc -w; cd /sys/fs/cgroup; cat memory.max memory/memory.limit_in_bytes; true";
 
 struct Subject {
@@ -43,11 +47,13 @@ struct Subject {
     expiry: RangeInclusive<i64>,
 }
 
-struct Run {
-    cluster: Cluster,
+struct Run<'a> {
+    cluster: &'a mut Cluster,
     rng: StdRng,
     subjects: Vec<Subject>,
     step: u32,
+    /// The agents belong to a `dev` without root, which has neither volumes nor control groups.
+    is_rootless: bool,
 }
 
 fn now() -> i64 {
@@ -59,9 +65,16 @@ fn command(operation: Operation, Subject { name, model, .. }: &Subject, step: u3
         Operation::Write => {
             let home = if model.has(Flag::Home) { "/home/agent/log" } else { "" };
             format!(
-                "exec {name} -- mkdir -p /var/lib/docker; rm -f /bin/vi; echo {step} | tee -a /log /var/lib/docker/log {home}"
+                "exec {name} -- mkdir -p /var/lib/docker; rm -f /bin/vi; [ -d /tree* ] || mkdir /tree; \
+                 echo {step} | tee -a /log $(echo /tree*)/log /var/lib/docker/log {home}"
             )
         }
+        // A copy would get another inode.
+        Operation::Rename => format!(
+            "exec {name} -- old=$(stat -c %i /tree*/log); mv /tree* /tree{step} && test $old = $(stat -c %i /tree*/log)"
+        ),
+        Operation::Start | Operation::Exit | Operation::ExitAndKeep => format!("start {name} --wait"),
+        Operation::ForkAtExpiry => format!("fork {name} s{step} --files-only --ttl 90h"),
         Operation::StartJob => format!("exec {name} --detach -- /bin/tail -f /etc/group &"),
         Operation::Resize => format!("update {name} --memory {}MiB", model.mebibytes + 16),
         Operation::Suspend => format!("suspend {name} --strict"),
@@ -69,7 +82,6 @@ fn command(operation: Operation, Subject { name, model, .. }: &Subject, step: u3
         Operation::Resume => format!("resume {name} --strict"),
         Operation::Stop => format!("stop {name} --keep"),
         Operation::StopKeepingFiles => format!("stop {name} --keep-files"),
-        Operation::Start => format!("start {name} --wait"),
         Operation::StartCold => format!("start {name} --cold"),
         Operation::Reset => format!("reset {name}"),
         Operation::ChangeEnvironment => format!("update {name} --env STEP={step}"),
@@ -91,7 +103,7 @@ impl Subject {
     }
 }
 
-impl Run {
+impl Run<'_> {
     async fn cli(&self, line: &str) -> String {
         self.cluster.cli(&format!("--deadline 55s {line}")).await
     }
@@ -116,6 +128,9 @@ impl Run {
     async fn create(&mut self) {
         let mut drawn = Vec::from(FLAGS);
         drawn.retain(|(_, probability, _)| self.rng.random_bool(*probability));
+        drawn.retain(|(flag, ..)| {
+            !self.is_rootless || matches!(flag, Flag::IdleTimeout | Flag::PauseOnExpiry | Flag::KeepFiles)
+        });
         if drawn.first().is_some_and(|(flag, ..)| *flag == Flag::SaveMemory) {
             drawn.retain(|(flag, ..)| *flag != Flag::Nesting);
         }
@@ -150,10 +165,18 @@ impl Run {
         if model.state == State::Usable {
             let log = |steps: &[u32]| steps.iter().map(u32::to_string).collect::<Vec<_>>().join(" ");
             let has_vi = usize::from(model.files.is_empty());
-            let files = [log(&model.files), log(&model.files), log(&model.home), has_vi.to_string()];
+            let files = [
+                log(&model.files),
+                log(&model.files),
+                log(&model.files),
+                log(&model.home),
+                has_vi.to_string(),
+            ];
             let mut rest = vec![model.jobs.to_string()];
             // With nesting, the limit is on a group that the container cannot see.
-            rest.extend((!model.has(Flag::Nesting)).then(|| (model.mebibytes << 20).to_string()));
+            rest.extend(
+                (!model.has(Flag::Nesting) && !self.is_rootless).then(|| (model.mebibytes << 20).to_string()),
+            );
             eventually_for(TIMEOUT, &format!("{name} has the jobs and the limit {rest:?}"), || async {
                 let output = self.cli(&format!("exec {name} -- {LOOK}")).await;
                 let lines: Vec<_> = output.lines().map(str::to_owned).collect();
@@ -173,7 +196,8 @@ impl Run {
         let may_be_saved = before.has(Flag::SaveMemory) && before.has(Flag::IdleTimeout);
         let has_room = self.subjects.len() < MOST_SANDBOXES;
         operations.retain(|operation| match operation {
-            Operation::Fork => has_room,
+            Operation::Fork | Operation::ForkAtExpiry => has_room,
+            Operation::Resize => !self.is_rootless,
             Operation::ForkFiles => has_room && !may_be_saved,
             Operation::Reset => !may_be_saved,
             _ => true,
@@ -181,19 +205,36 @@ impl Run {
         let operation = *operations.choose(&mut self.rng).unwrap();
         let step = self.step;
         let line = command(operation, &self.subjects[index], step);
-        println!("{step}: {line}");
+        println!("{step}: {operation:?}: {line}");
         let began = now();
+        match operation {
+            Operation::Exit | Operation::ExitAndKeep => {
+                self.exit(index, operation == Operation::ExitAndKeep).await
+            }
+            Operation::ForkAtExpiry => {
+                drop(self.cli(&command(Operation::Expire, &self.subjects[index], step)).await)
+            }
+            _ => {}
+        }
         let is_repeatable =
             matches!(operation, Operation::Suspend | Operation::Resume | Operation::StopKeepingFiles);
-        if is_repeatable && self.rng.random_bool(0.08) {
+        if is_repeatable && !self.is_rootless && self.rng.random_bool(0.08) {
             self.kill_agents_during(&line).await;
+        } else if matches!(operation, Operation::Suspend | Operation::Resume) {
+            // A busy agent may miss the second in which it has to confirm.
+            eventually_for(TIMEOUT, &line, || async {
+                let ended = self.cluster.try_cli(&format!("--deadline 55s {line}")).await;
+                assert!(ended.code == Some(0) || ended.stderr.contains("not confirmed"), "{line}: {ended:?}");
+                if ended.code == Some(0) { Ok(()) } else { Err(ended.stderr) }
+            })
+            .await;
         } else {
             self.cli(&line).await;
         }
         self.subjects[index].change(began, |model| model.apply(operation, step));
         match operation {
             Operation::Terminate => return drop(self.subjects.remove(index)),
-            Operation::Fork | Operation::ForkFiles => {
+            Operation::Fork | Operation::ForkFiles | Operation::ForkAtExpiry => {
                 self.add(
                     format!("s{step}"),
                     before.fork(operation == Operation::Fork, before.state == State::Usable),
@@ -203,6 +244,52 @@ impl Run {
             _ => {}
         }
         self.check(index).await;
+    }
+
+    /// Ends a sandbox's main command, and checks that its files can be copied out.
+    async fn exit(&mut self, index: usize, keeps_files: bool) {
+        let Subject { name, model, .. } = &self.subjects[index];
+        // The command ends with the sandbox.
+        self.cluster.try_cli(&format!("exec {name} -- killall sleep")).await;
+        self.cli(&format!("wait {name} --for failed")).await;
+        if let Some(last) = model.files.last().filter(|_| model.root() == Root::Agent) {
+            assert!(self.cli(&format!("cp {name}:/log -")).await.contains(&format!("{last}\n\0")));
+        }
+        if keeps_files {
+            self.cli(&format!("stop {name} --keep-files")).await;
+        }
+        // A start after an exit may shorten it.
+        self.subjects[index].expiry = 0..=i64::MAX;
+    }
+
+    /// Reboots all machines, and starts what was running or frozen.
+    async fn reboot(&mut self) {
+        println!("{}: reboot", self.step);
+        self.settle().await;
+        if self.is_rootless {
+            reboot::signal_shims(self.cluster.folder(), "INT").await;
+        } else {
+            reboot::reboot(self.cluster).await;
+        }
+        for index in 0..self.subjects.len() {
+            let Subject { name, model, .. } = &self.subjects[index];
+            let is_frozen = model.is_frozen();
+            if is_frozen {
+                self.until(name, "is stopped", |found| found.phase() == Phase::Stopped).await;
+                // Its next use wakes an idle one.
+                if model.state == State::Suspended {
+                    self.cli(&format!("resume {name}")).await;
+                }
+            } else if model.state == State::Usable && !model.has(Flag::IdleTimeout) {
+                self.cli(&format!("wait {name} --for failed")).await;
+                self.cli(&format!("start {name}")).await;
+            } else {
+                continue;
+            }
+            self.subjects[index].model.restart(is_frozen);
+            self.subjects[index].expiry = 0..=i64::MAX;
+            self.check(index).await;
+        }
     }
 
     /// Repeats the command afterwards until it succeeds, as a user would.
@@ -255,48 +342,67 @@ impl Run {
     }
 
     async fn drain(&mut self) {
-        let agent = self.cluster.agents.choose(&mut self.rng).unwrap().name.clone();
-        println!("{}: drain {agent}", self.step);
         let agents = self.settle().await;
+        let Some(agent) = agents.choose(&mut self.rng).filter(|agent| !agent.is_empty()).cloned() else {
+            return;
+        };
+        println!("{}: drain {agent}", self.step);
         let began = now();
         self.cli(&format!("agents drain {agent} --no-wait")).await;
         for index in (0..agents.len()).filter(|index| agents[*index] == agent) {
             self.subjects[index].change(began, Model::drain);
             let Subject { name, model, .. } = &self.subjects[index];
-            self.until(name, "has moved", |found| !model.has_volumes() || found.agent_id != agent).await;
+            self.until(name, "has moved", |found| !model.moves() || found.agent_id != agent).await;
             self.check(index).await;
         }
         self.cli(&format!("agents uncordon {agent}")).await;
     }
 }
 
+async fn run(cluster: &mut Cluster, is_rootless: bool, default_steps: u32) {
+    let setting = |name, default| std::env::var(name).map_or(default, |value| value.parse().unwrap());
+    let rng = StdRng::seed_from_u64(u64::from(setting("SANDKEEPER_TEST_SEED", 1_u32)));
+    let mut run = Run { cluster, rng, subjects: Vec::new(), step: 0, is_rootless };
+    while run.step < setting("SANDKEEPER_TEST_STEPS", default_steps) {
+        run.step += 1;
+        match run.rng.random_range(0..100) {
+            _ if run.subjects.len() < MOST_SANDBOXES - 2 => Box::pin(run.create()).await,
+            0 if !is_rootless => Box::pin(run.outage()).await,
+            1 | 2 => Box::pin(run.drain()).await,
+            3 => Box::pin(run.reboot()).await,
+            // Otherwise forks would crowd out new options.
+            4..10 => {
+                let oldest = run.subjects.remove(0).name;
+                println!("{}: terminate {oldest}", run.step);
+                run.cli(&format!("terminate {oldest}")).await;
+                Box::pin(run.create()).await;
+            }
+            _ => Box::pin(run.operate()).await,
+        }
+    }
+    run.cluster.terminate_all().await;
+}
+
 #[test]
-#[ignore = "needs root, loop devices, criu, crun, nft, iproute2 and busybox"]
+#[ignore = "needs root, loop devices, criu, crun, nft, iproute2, busybox and jq"]
 fn random_operations_keep_what_the_rules_say() {
     alone(async || {
-        let setting = |name, default| std::env::var(name).map_or(default, |value| value.parse().unwrap());
-        let rng = StdRng::seed_from_u64(u64::from(setting("SANDKEEPER_TEST_SEED", 1_u32)));
         let mut options = super::saved::options(1, 2);
         // A drain may move all sandboxes to one agent.
         options.slots = 2 * MOST_SANDBOXES as u64;
         options.agent_flags.push("--allow-nesting".to_owned());
-        let mut run = Run { cluster: start(options).await, rng, subjects: Vec::new(), step: 0 };
-        while run.step < setting("SANDKEEPER_TEST_STEPS", 400) {
-            run.step += 1;
-            match run.rng.random_range(0..100) {
-                _ if run.subjects.len() < MOST_SANDBOXES - 2 => Box::pin(run.create()).await,
-                0 => Box::pin(run.outage()).await,
-                1 | 2 => Box::pin(run.drain()).await,
-                // Otherwise forks would crowd out new options.
-                3..9 => {
-                    let oldest = run.subjects.remove(0).name;
-                    println!("{}: terminate {oldest}", run.step);
-                    run.cli(&format!("terminate {oldest}")).await;
-                    Box::pin(run.create()).await;
-                }
-                _ => Box::pin(run.operate()).await,
-            }
-        }
-        run.cluster.terminate_all().await;
+        run(&mut start(options).await, false, 400).await;
+    });
+}
+
+#[test]
+#[ignore = "needs root, crun, newuidmap, iproute2, busybox, docker-registry and jq"]
+fn they_do_without_root_too() {
+    alone(async || {
+        let mut dev = Dev::prepare("nobody:200000:65536").await;
+        dev.start(&["--nodes=1", "--agents=2", &format!("--slots={}", 2 * MOST_SANDBOXES)]).await;
+        import(&dev.cluster, "default", &Archive::busybox().named(BASE)).await;
+        run(&mut dev.cluster, true, 200).await;
+        dev.end().await;
     });
 }

@@ -16,6 +16,7 @@ pub enum Flag {
     Disk,
     IdleTimeout,
     PauseOnExpiry,
+    KeepFiles,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -30,6 +31,13 @@ pub enum State {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Operation {
     Write,
+    Rename,
+    /// Its main command exits, and it is started again.
+    Exit,
+    /// The same with `stop --keep-files` between.
+    ExitAndKeep,
+    /// A fork, while its time to live ends.
+    ForkAtExpiry,
     StartJob,
     Resize,
     Suspend,
@@ -55,8 +63,8 @@ pub struct Model {
     pub home: Vec<u32>,
     /// The files that a fresh start has.
     pub image: Vec<u32>,
-    /// The copy that `stop --keep-files` or a drain has made.
-    pub kept: Option<Vec<u32>>,
+    /// Whether it has kept files from one generation to the next.
+    pub has_kept: bool,
     pub jobs: usize,
     pub mebibytes: u64,
 }
@@ -70,7 +78,24 @@ impl Model {
         self.has(Flag::Home) || self.root() != Root::Agent
     }
 
-    fn root(&self) -> Root {
+    /// Whether a drain moves it.
+    pub fn moves(&self) -> bool {
+        self.has_volumes() || (self.has(Flag::KeepFiles) && self.state == State::Usable)
+    }
+
+    /// Whether only its processes are on its agent, so that their end leaves it stopped.
+    pub fn is_frozen(&self) -> bool {
+        let is_asleep =
+            self.state == State::Suspended || (self.state == State::Usable && self.has(Flag::IdleTimeout));
+        is_asleep && !self.has(Flag::SaveMemory)
+    }
+
+    /// Whether a restart that nobody has asked for keeps its files.
+    fn keeps_files(&self) -> bool {
+        self.has(Flag::KeepFiles) || self.has_kept || self.root() != Root::Agent
+    }
+
+    pub fn root(&self) -> Root {
         match (self.has(Flag::Disk), self.has(Flag::SaveMemory)) {
             (true, _) => Root::Disk,
             (false, true) => Root::MachineVolume,
@@ -95,7 +120,16 @@ impl Model {
             State::Stopped => vec![Start; 12],
         });
         all.extend((self.state == State::Usable && self.has(Flag::PauseOnExpiry)).then_some(Expire));
-        all.extend((self.state == State::Stopped && self.kept.is_some()).then_some(Reset));
+        all.extend((self.state == State::Stopped && self.has_kept).then_some(Reset));
+        if self.state == State::Usable {
+            all.extend([Exit, ExitAndKeep]);
+            all.extend([Rename; 3].into_iter().filter(|_| !self.files.is_empty()));
+            all.extend((self.has(Flag::PauseOnExpiry) && self.root() == Root::Agent).then_some(ForkAtExpiry));
+            // Its result would depend on whether the idle timeout has just frozen it.
+            if self.has(Flag::IdleTimeout) && !self.keeps_files() {
+                all.retain(|operation| *operation != ChangeEnvironment);
+            }
+        }
         // An operation on an empty sandbox shows little.
         if self.state == State::Usable && self.jobs == 0 {
             all.extend([StartJob; 12]);
@@ -114,29 +148,34 @@ impl Model {
             }
             Operation::StartJob => self.jobs += 1,
             Operation::Resize => self.mebibytes += 16,
-            Operation::Suspend | Operation::Expire => self.state = State::Suspended,
+            Operation::Suspend | Operation::Expire | Operation::ForkAtExpiry => self.state = State::Suspended,
             Operation::Resume | Operation::Start => self.state = State::Usable,
             Operation::Stop | Operation::ChangeEnvironment if self.state == State::Stopped => {}
+            Operation::Stop if self.has(Flag::KeepFiles) => self.keep_files(State::Stopped),
             Operation::Stop => self.discard_files(State::Stopped),
             Operation::StopKeepingFiles => self.keep_files(State::Stopped),
             Operation::ChangeEnvironment if self.is_saved() => self.keep_files(State::Stopped),
-            Operation::ChangeEnvironment if self.has(Flag::SaveMemory) => self.keep_files(State::Usable),
-            Operation::ChangeEnvironment | Operation::Reset => self.discard_files(State::Usable),
-            Operation::StartCold => self.keep_files(State::Usable),
-            Operation::Fork | Operation::ForkFiles | Operation::Terminate => {}
+            Operation::ChangeEnvironment | Operation::Exit => self.restart(self.state == State::Suspended),
+            Operation::Reset => self.discard_files(State::Usable),
+            Operation::StartCold | Operation::ExitAndKeep => self.keep_files(State::Usable),
+            Operation::Rename | Operation::Fork | Operation::ForkFiles | Operation::Terminate => {}
         }
     }
 
     /// The drain of the agent that it is on. One with an idle timeout is asleep by then.
     pub fn drain(&mut self) {
-        if self.has(Flag::SaveMemory) || !self.has_volumes() {
-            return;
+        if self.moves() && !self.has(Flag::SaveMemory) {
+            self.restart(self.is_frozen());
         }
-        if self.state == State::Suspended || self.has(Flag::IdleTimeout) || self.root() == Root::Disk {
-            return self.keep_files(State::Usable);
+    }
+
+    /// Its processes end without a request to keep or to erase its files.
+    pub fn restart(&mut self, was_frozen: bool) {
+        if was_frozen || self.keeps_files() {
+            self.keep_files(State::Usable)
+        } else {
+            self.discard_files(State::Usable)
         }
-        self.jobs = 0;
-        self.files = self.kept.as_ref().unwrap_or(&self.image).clone();
     }
 
     /// `is_running`: the source is neither saved nor stopped.
@@ -146,14 +185,14 @@ impl Model {
         Self {
             state: State::Usable,
             image: if is_committed { &self.files } else { &self.image }.clone(),
-            kept: None,
+            has_kept: false,
             jobs: if with_memory { self.jobs } else { 0 },
             ..self.clone()
         }
     }
 
     fn keep_files(&mut self, next: State) {
-        self.kept = (self.root() != Root::Disk).then(|| self.files.clone());
+        self.has_kept = self.root() != Root::Disk;
         self.jobs = 0;
         self.state = next;
     }
@@ -162,7 +201,7 @@ impl Model {
         if self.root() != Root::Disk {
             self.files = self.image.clone();
         }
-        self.kept = None;
+        self.has_kept = false;
         self.jobs = 0;
         self.state = next;
     }

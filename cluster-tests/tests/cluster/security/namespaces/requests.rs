@@ -257,8 +257,11 @@ fn named_by(field: &FieldDescriptor) -> Option<Named> {
         | ("CellResult", "output" | "error")
         // The server replaces them.
         | ("ExecTask", "secrets" | "named_secrets")
+        // They only make an agent upload less.
+        | ("LayerCommitTask", "shared_blobs")
         // These stay inside the sandbox.
         | ("StartTask" | "ProcessRef", "name")
+        | ("StartTask", "stored_envs")
         | ("ForwardPortRequest", "data")
         | ("SocketTask", "connect_path" | "listen_path")
         | ("HostPort", "host")

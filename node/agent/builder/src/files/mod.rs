@@ -4,6 +4,7 @@
 //! their links. A tree is read only while no command can change it, or through open directories.
 
 mod archive;
+mod changes;
 mod chmod;
 mod filter;
 mod layer;
@@ -11,16 +12,15 @@ mod pack;
 mod pattern;
 mod records;
 mod sparse;
-mod stack;
 mod tree;
 mod walk;
 
 pub(crate) use self::archive::{compress, decompress, is_archive, max_unpacked, set_owners};
+pub(crate) use self::changes::{Change, Changes, Kind, Stamp};
 pub(crate) use self::chmod::Chmod;
 pub(crate) use self::filter::Filter;
 pub(crate) use self::layer::{Layer, write_archive, write_gzip, write_layer};
 pub(crate) use self::pack::{MAX_BYTES, PackHost, PackOptions, Packer};
 pub(crate) use self::pattern::Pattern;
-pub(crate) use self::stack::{Cover, Stack};
 pub(crate) use self::tree::{Match, Tree};
 pub(crate) use self::walk::{Node, disk_usage, remove_tree, walk_live};

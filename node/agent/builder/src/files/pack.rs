@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::ffi::OsString;
 use std::fs::{self, File};
 use std::io::{self, BufWriter, Read, Write};
-use std::os::unix::ffi::OsStrExt as _;
+use std::os::unix::ffi::{OsStrExt as _, OsStringExt as _};
 use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 
@@ -16,7 +16,7 @@ use super::filter::Filter;
 use super::records::{self, Records, inside, unsupported};
 use super::sparse::Sparse;
 use super::walk::Node;
-use crate::exact::{Content, MAX_HOLE_BYTES};
+use crate::exact::{self, Content, MAX_HOLE_BYTES};
 use crate::host::{Container, Host};
 
 /// The most uncompressed bytes of a context or layer.
@@ -40,7 +40,7 @@ pub(crate) enum PackHost<'a> {
 
 impl PackHost<'_> {
     /// See [`Host::check`].
-    fn check(self, bytes: u64) -> io::Result<()> {
+    pub(super) fn check(self, bytes: u64) -> io::Result<()> {
         match self {
             Self::Build(host) => host.check(bytes),
             Self::Container(container) => (container.check)(bytes),
@@ -62,10 +62,11 @@ impl PackHost<'_> {
             && value == *b"y"
     }
 
-    /// Whether it is a directory that lower layers have under another name.
-    fn is_redirected(self, node: &Node) -> bool {
-        node.metadata.is_dir()
-            && lgetxattr(&node.path, self.overlay_attribute("redirect"), &mut [0_u8; 0][..]).is_ok()
+    /// The name or the absolute path under which the lower layers have a directory that was renamed.
+    pub(super) fn redirect(self, node: &Node) -> Option<PathBuf> {
+        let name = self.overlay_attribute("redirect");
+        let origin = node.metadata.is_dir().then(|| exact::attribute(&node.path, &name).ok())??;
+        (!self.is_opaque(node)).then(|| OsString::from_vec(origin).into())
     }
 
     /// The full name of an attribute of overlayfs.
@@ -127,18 +128,28 @@ impl<'a> Packer<'a> {
     /// Adds an entry of an overlay's upper directory. `is_opaque`: it is a directory that hides those of lower layers.
     pub(crate) fn add_change(&mut self, name: &Path, node: &Node, is_opaque: bool) -> io::Result<()> {
         if node.is_whiteout() {
-            // An agent also counts the file that it removes.
-            self.entries += 1;
-            let mut whiteout = OsString::from(".wh.");
-            whiteout.extend(name.file_name());
-            return self.add_marker(&name.with_file_name(whiteout));
+            return self.add_whiteout(name);
         }
-        if self.options.host.is_some_and(|host| host.is_redirected(node)) {
+        if self.options.host.is_some_and(|host| host.redirect(node).is_some()) {
             let why = "a directory of the image was renamed, and this host's kernel has not copied it";
             return Err(io::Error::other(why));
         }
         self.add(name, node)?;
-        if is_opaque { self.add_marker(&name.join(".wh..wh..opq")) } else { Ok(()) }
+        if is_opaque { self.add_opaque_marker(name) } else { Ok(()) }
+    }
+
+    /// Deletes a file of the lower layers.
+    pub(crate) fn add_whiteout(&mut self, name: &Path) -> io::Result<()> {
+        // An agent also counts the file that it removes.
+        self.entries += 1;
+        let mut whiteout = OsString::from(".wh.");
+        whiteout.extend(name.file_name());
+        self.add_marker(&name.with_file_name(whiteout))
+    }
+
+    /// Deletes all that the lower layers have in a directory.
+    pub(crate) fn add_opaque_marker(&mut self, directory: &Path) -> io::Result<()> {
+        self.add_marker(&directory.join(".wh..wh..opq"))
     }
 
     /// Adds one entry. Sockets are left out. So are devices, except that a commit fails.
@@ -265,6 +276,9 @@ impl<'a> Packer<'a> {
         let size = node.metadata.len();
         let is_commit = self.container().is_some();
         let file = if is_commit { node.open_unchanged() } else { File::open(&node.path) }?;
+        if let Some(track_writes) = self.container().and_then(|container| container.track_writes) {
+            track_writes(&file)?;
+        }
         let may_have_holes = is_commit && node.metadata.blocks() * 512 < size;
         let sparse = if may_have_holes { Sparse::of(&file, size)? } else { None };
         let Some(mut sparse) = sparse else {

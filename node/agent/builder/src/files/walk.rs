@@ -116,7 +116,7 @@ fn walk_with(
 }
 
 /// The names in a directory in reverse order, and their memory added to `listed`.
-fn list(directory: &Path, mut listed: usize) -> io::Result<(Vec<OsString>, usize)> {
+pub(super) fn list(directory: &Path, mut listed: usize) -> io::Result<(Vec<OsString>, usize)> {
     let mut names = Vec::new();
     for entry in fs::read_dir(directory)? {
         let name = entry?.file_name();

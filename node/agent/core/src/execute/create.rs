@@ -73,6 +73,9 @@ impl Executor {
                 Err(CreateError::MemoryLost(reason)) => {
                     Err(StartFailure { memory_lost: true, ..failure(reason, false) })
                 }
+                Err(CreateError::LayerLost(reason)) => {
+                    Err(StartFailure { layer_lost: true, ..failure(reason, false) })
+                }
                 Err(CreateError::MemoryConsumed(reason)) => {
                     // An older leader recognizes these words.
                     let reason = format!("the restored guest did not continue: {reason}");

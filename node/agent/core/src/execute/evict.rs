@@ -23,7 +23,24 @@ impl Executor {
             };
             Some(Resident { spec: Arc::clone(&sandbox.order.spec), has_exited })
         });
-        all.filter(|one| self.state.fence.origin(&one.spec.cluster_id) == Origin::Ours).collect()
+        let stored = self.runtime.layers().map(|layers| layers.stored()).unwrap_or_default();
+        let at_rest =
+            stored.into_iter().filter(|layer| self.has_no_container(&layer.sandbox_id)).map(|layer| {
+                let spec = SandboxSpec {
+                    sandbox_id: layer.sandbox_id,
+                    generation: layer.generation,
+                    ..SandboxSpec::default()
+                };
+                Resident { spec: Arc::new(spec), has_exited: true }
+            });
+        all.filter(|one| self.state.fence.origin(&one.spec.cluster_id) == Origin::Ours)
+            .chain(at_rest)
+            .collect()
+    }
+
+    /// Whether at most a kept layer is left of a sandbox.
+    fn has_no_container(&self, sandbox_id: &str) -> bool {
+        self.state.table.get(sandbox_id).is_none_or(|sandbox| matches!(sandbox.phase, Phase::Failed(_)))
     }
 
     /// Continues an eviction that the planner has seen. See [`crate::mailbox::Message::Evict`].
@@ -33,6 +50,7 @@ impl Executor {
             self.state.table.get(&id).filter(|found| found.order.spec.generation == victim.generation);
         let is_done = match sandbox.map(|sandbox| &sandbox.phase) {
             Some(Phase::Exited { .. }) if discards => return self.discard_files(id, done),
+            _ if discards && self.has_no_container(&id) => return self.discard_files(id, done),
             Some(Phase::Exited { .. }) | None => true,
             Some(_) => {
                 self.abandon_job(&id);

@@ -100,7 +100,7 @@ impl Executor {
             | v1::open_tunnel::Kind::Activity(_)
             | v1::open_tunnel::Kind::PullImage(_)
             | v1::open_tunnel::Kind::Exec(v1::ExecTask {
-                task: Some(Task::Stats(_) | Task::EgressLog(_) | Task::Commit(_)),
+                task: Some(Task::Stats(_) | Task::EgressLog(_) | Task::Commit(_) | Task::CommitLayer(_)),
                 ..
             }) => None,
             v1::open_tunnel::Kind::Exec(_) | v1::open_tunnel::Kind::Resumable(_) => self.enter(sandbox_id),

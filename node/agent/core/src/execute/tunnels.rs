@@ -53,6 +53,8 @@ impl Executor {
         let recorded = self.activity.as_ref().zip(self.state.table.get(&sandbox_id));
         let recorder =
             recorded.and_then(|(activity, sandbox)| activity.recorder(&sandbox.order.spec, secrets));
+        let is_running =
+            self.state.table.get(&sandbox_id).is_some_and(|sandbox| sandbox.phase == Phase::Running);
         let purpose = match kind {
             Some(Kind::Activity(request)) => self.activity.clone().map_or(Purpose::Unknown, |activity| {
                 Purpose::Activity(Arc::clone(&self.runtime), activity, sandbox_id, request)
@@ -76,12 +78,16 @@ impl Executor {
                     Purpose::EgressLog(Arc::clone(&self.runtime), sandbox_id.clone())
                 })
             }
-            Some(Kind::Exec(v1::ExecTask { task: Some(Task::Commit(_)), .. })) => {
-                let running =
-                    self.state.table.get(&sandbox_id).filter(|sandbox| sandbox.phase == Phase::Running);
-                running.map_or(Purpose::NotRunning, |_| {
-                    Purpose::Commit(Arc::clone(&self.runtime), sandbox_id.clone(), namespace)
-                })
+            Some(Kind::Exec(v1::ExecTask { task: Some(Task::Commit(_)), .. })) if is_running => {
+                Purpose::Commit(Arc::clone(&self.runtime), sandbox_id, namespace)
+            }
+            Some(Kind::Exec(v1::ExecTask { task: Some(Task::CommitLayer(task)), .. }))
+                if is_running || task.layer_generation > 0 =>
+            {
+                Purpose::CommitLayer(Arc::clone(&self.runtime), sandbox_id, namespace, task)
+            }
+            Some(Kind::Exec(v1::ExecTask { task: Some(Task::Commit(_) | Task::CommitLayer(_)), .. })) => {
+                Purpose::NotRunning
             }
             Some(Kind::Exec(task)) => Purpose::of_task(
                 Arc::clone(&self.runtime),

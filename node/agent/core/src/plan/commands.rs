@@ -34,6 +34,7 @@ pub(super) fn plan(state: &State, command: &Command, now: BootTime) -> Vec<Actio
             if command.session != state.fence.obeyed {
                 actions.push(Action::Obey { session: command.session });
             }
+            actions.extend(keep_layer(&command.body));
             actions.extend(obey(state, command, now));
         }
     }
@@ -83,13 +84,23 @@ fn refusal(state: &State, command: &Command, kind: RefusalKind, reason: String) 
     }
 }
 
+/// Protects the layer that a command names, before the removal of any generation that uses it.
+fn keep_layer(body: &Body) -> Option<Action> {
+    let generation = match body {
+        Body::Create(order) => order.spec.layer_generation,
+        Body::Terminate { kept_layer, .. } => *kept_layer,
+        _ => None,
+    }?;
+    Some(Action::KeepLayer { sandbox_id: body.subject().0.to_owned(), generation })
+}
+
 fn obey(state: &State, command: &Command, now: BootTime) -> Vec<Action> {
     match &command.body {
         Body::Create(order) => create(state, command, order, now),
         Body::Unusable { reason, .. } => {
             vec![Action::Refuse(refusal(state, command, RefusalKind::Admission, reason.clone()))]
         }
-        Body::Terminate { sandbox_id, generation, grace, shut_down } => terminate(
+        Body::Terminate { sandbox_id, generation, grace, shut_down, .. } => terminate(
             state,
             command,
             (sandbox_id, *generation),
@@ -99,6 +110,7 @@ fn obey(state: &State, command: &Command, now: BootTime) -> Vec<Action> {
         Body::Adopt { sandbox_id, generation } => adopt(state, command, sandbox_id, *generation),
         Body::Inventory => vec![Action::Inventory { session: command.session }],
         Body::Summary { named } => vec![Action::Summary { session: command.session, named: named.clone() }],
+        Body::LayerPlan(plan) => vec![Action::ApplyLayerPlan(plan.clone())],
         Body::VolumePlan(plan) => {
             let Command { session, term, sequence, .. } = *command;
             vec![Action::ApplyVolumePlan {

@@ -76,6 +76,10 @@ impl fmt::Display for Action {
             Self::ApplyVolumePlan { source: PlanSource { session, term, sequence }, .. } => {
                 write!(f, "volumes: apply plan {sequence} of session {session} in term {term}")
             }
+            Self::KeepLayer { sandbox_id, generation } => {
+                write!(f, "runtime: keep layer {generation} of {sandbox_id}")
+            }
+            Self::ApplyLayerPlan(plan) => write!(f, "runtime: keep only {} layers", plan.layers.len()),
             Self::Close { session, reason } => write!(f, "close session {session}: {reason}"),
         }
     }

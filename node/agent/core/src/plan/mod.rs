@@ -23,7 +23,7 @@ use sandkeeper_agent_base::lease::LeaseTerms;
 use sandkeeper_agent_base::ledger::Incarnation;
 use sandkeeper_agent_base::spec::{EgressPlan, SandboxSpec};
 use sandkeeper_agent_base::table::{IdleCount, Order, Sandbox, StartFailure};
-use sandkeeper_proto::v1::VolumePlan;
+use sandkeeper_proto::v1::{LayerPlan, VolumePlan};
 pub use state::{Fence, Origin, State};
 
 /// An event for the planner.
@@ -203,6 +203,8 @@ pub enum Body {
         grace: Option<Duration>,
         /// Its named processes and terminals get the grace period too.
         shut_down: bool,
+        /// Its writable layer stays, which this generation has created.
+        kept_layer: Option<u64>,
     },
     /// Change the terms under which it runs.
     Update(Update),
@@ -222,6 +224,8 @@ pub enum Body {
     },
     /// Follow this plan for volumes. Only the volume manager interprets it.
     VolumePlan(VolumePlan),
+    /// Keep only these writable layers.
+    LayerPlan(LayerPlan),
 }
 
 /// New terms for a sandbox. They replace the previous ones.
@@ -261,7 +265,7 @@ pub struct PlanSource {
 }
 
 impl Body {
-    /// The command's sandbox and generation. An inventory, a summary and a volume plan have none.
+    /// The command's sandbox and generation. An inventory, a summary and a plan have none.
     pub fn subject(&self) -> (&str, u64) {
         match self {
             Self::Create(order) => (&order.spec.sandbox_id, order.spec.generation),
@@ -269,7 +273,7 @@ impl Body {
             | Self::Terminate { sandbox_id, generation, .. }
             | Self::Update(Update { sandbox_id, generation, .. })
             | Self::Adopt { sandbox_id, generation } => (sandbox_id, *generation),
-            Self::Inventory | Self::Summary { .. } | Self::VolumePlan(_) => ("", 0),
+            Self::Inventory | Self::Summary { .. } | Self::VolumePlan(_) | Self::LayerPlan(_) => ("", 0),
         }
     }
 
@@ -352,6 +356,10 @@ pub enum Action {
     End { sandbox_id: String, grace: Option<Duration> },
     /// Have the runtime end it and remove everything of it. `shut_down`: see [`Body::Terminate`].
     Remove { sandbox_id: String, grace: Option<Duration>, shut_down: bool },
+    /// Have the runtime keep the writable layer that this generation has created.
+    KeepLayer { sandbox_id: String, generation: u64 },
+    /// Have the runtime delete the kept layers that are not in the plan.
+    ApplyLayerPlan(LayerPlan),
     /// Send its new expiry and lease to its guard.
     Instruct { sandbox_id: String, expires_at: Option<BootTime>, lease: Option<LeaseTerms> },
     /// Have the runtime freeze or thaw it.

@@ -82,7 +82,7 @@ fn any_body() -> impl Strategy<Value = Body> {
     let id = || (0u8..4).prop_map(|id| format!("s{id}"));
     prop_oneof![
         4 => any_order().prop_map(Body::Create),
-        3 => (id(), 1u64..5).prop_map(|(sandbox_id, generation)| Body::Terminate { sandbox_id, generation, grace: None, shut_down: false }),
+        3 => (id(), 1u64..5).prop_map(|(sandbox_id, generation)| Body::Terminate { sandbox_id, generation, grace: None, shut_down: false, kept_layer: None }),
         1 => (id(), 1u64..5, proptest::option::of(0u64..50), any::<bool>()).prop_map(|(sandbox_id, generation, expires_at, frozen)| {
             let lease = Some(LeaseTerms { length: Duration::from_secs(5), revision: 7 });
             Body::Update(Update { sandbox_id, generation, expires_at: expires_at.map(BootTime), lease, frozen, ..Update::default() })
@@ -384,7 +384,13 @@ impl World {
             self.command(
                 0,
                 1_000,
-                Body::Terminate { sandbox_id, generation: 1_000, grace: None, shut_down: false },
+                Body::Terminate {
+                    sandbox_id,
+                    generation: 1_000,
+                    grace: None,
+                    shut_down: false,
+                    kept_layer: None,
+                },
             );
         }
         while self.real.values().any(|real| matches!(real, Real::Starting(_) | Real::Removing(_))) {

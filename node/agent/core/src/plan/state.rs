@@ -129,6 +129,8 @@ impl State {
             | Action::Report { .. }
             | Action::Refuse(_)
             | Action::ApplyVolumePlan { .. }
+            | Action::KeepLayer { .. }
+            | Action::ApplyLayerPlan(_)
             | Action::Inventory { .. }
             | Action::Summary { .. } => {}
         }

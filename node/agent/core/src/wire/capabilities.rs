@@ -70,6 +70,8 @@ const HOST_DIRS: &str = "host-dirs";
 const COMMIT: &str = "commit";
 /// The agent's commits include nested containers, and a cold start keeps the files on a container's machine volume.
 const KEEP_FILES: &str = "keep-files";
+/// The agent keeps a container's writable layer for its next generation.
+const KEEP_LAYERS: &str = "keep-layers";
 /// Each sandbox of the agent is a virtual machine.
 const VIRTUAL_MACHINES: &str = "virtual-machines";
 
@@ -108,7 +110,7 @@ pub(crate) fn capabilities(runtime: &RuntimeConfig, has_volumes: bool) -> v1::Ca
     features.extend(features.contains(&CLUSTER_IMAGES).then_some(ALWAYS_PULL));
     if matches!(runtime, RuntimeConfig::Oci(_)) {
         features.extend([BUILDS, BUILD_OPTIONS, BUILD_DISK, IMAGE_MOUNTS, COMMIT, KEEP_FILES, JOB_SCORES]);
-        features.push(HOST_DIRS);
+        features.extend([HOST_DIRS, KEEP_LAYERS]);
         features.extend(cfg!(target_arch = "x86_64").then_some(BUILDS_AMD64));
         features.extend(cfg!(target_arch = "aarch64").then_some(BUILDS_ARM64));
     }

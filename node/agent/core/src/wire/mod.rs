@@ -57,10 +57,17 @@ pub(crate) fn command(
         Wire::Create(create) => create_body(create, now, heard, cluster_id),
         Wire::Adopt(adopt) => Body::Adopt { sandbox_id: adopt.sandbox_id, generation: adopt.generation },
         Wire::Terminate(terminate) => {
-            let v1::TerminateCommand { sandbox_id, generation, termination_grace, shut_down } = terminate;
+            let v1::TerminateCommand {
+                sandbox_id,
+                generation,
+                termination_grace,
+                shut_down,
+                layer_generation,
+            } = terminate;
             // An invalid duration is ignored, so the sandbox's own applies.
             let grace = termination_grace.and_then(|grace| Duration::try_from(grace).ok());
-            Body::Terminate { sandbox_id, generation, grace, shut_down }
+            let kept_layer = (layer_generation > 0).then_some(layer_generation);
+            Body::Terminate { sandbox_id, generation, grace, shut_down, kept_layer }
         }
         Wire::Update(update) => Body::Update(Update {
             sandbox_id: update.sandbox_id,
@@ -81,6 +88,7 @@ pub(crate) fn command(
         Wire::InventoryRequest(v1::InventoryRequest {}) => Body::Inventory,
         Wire::SummaryRequest(request) => Body::Summary { named: request.sandbox_ids.into_iter().collect() },
         Wire::VolumePlan(plan) => Body::VolumePlan(plan),
+        Wire::LayerPlan(plan) => Body::LayerPlan(plan),
         Wire::Welcome(_)
         | Wire::HeartbeatAck(_)
         | Wire::OpenTunnel(_)
@@ -164,6 +172,7 @@ fn order(
             create_timestamp: create.create_timestamp,
             image: create.image,
             cluster_image: cluster_image.as_ref().map(ImageName::to_string),
+            layer_generation: (create.layer_generation > 0).then_some(create.layer_generation),
             build: create.build,
             command: if create.build { vec![PAUSE.to_owned()] } else { create.command },
             args: create.args,

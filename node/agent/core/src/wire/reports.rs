@@ -136,6 +136,7 @@ fn cause(sandbox: &Sandbox) -> v1::SandboxCause {
         (_, Some(Kill::OutOfMemory)) => v1::SandboxCause::OutOfMemory,
         (Phase::Running, _) if matches!(sandbox.save, Save::Failed(_)) => v1::SandboxCause::SaveFailed,
         (Phase::Failed(failure), _) if failure.memory_consumed => v1::SandboxCause::MemoryConsumed,
+        (Phase::Failed(failure), _) if failure.layer_lost => v1::SandboxCause::LayerLost,
         _ => v1::SandboxCause::Other,
     }
 }

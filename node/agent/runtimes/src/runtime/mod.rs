@@ -6,6 +6,7 @@ mod container;
 pub mod containerd;
 pub mod exec;
 mod images;
+mod kept_layers;
 mod liveness;
 pub mod native;
 pub mod oci;
@@ -32,6 +33,7 @@ use sandkeeper_agent_images::{ContainerdFault, ImageError};
 use sandkeeper_agent_network::NetworkFault;
 
 use self::exec::ExecError;
+pub use self::kept_layers::{KeptLayers, LayerId};
 pub use self::liveness::Liveness;
 pub use self::shim_client::{Guards, Swept, describe as describe_exit};
 pub use self::stats::{Counters, Footprint, Meter, Subject};
@@ -120,6 +122,9 @@ pub enum CreateError {
     /// The memory to restore was intact, but was deleted before the start failed. Nothing of the sandbox is left.
     #[error("{0}")]
     MemoryConsumed(String),
+    /// The writable layer to continue with is gone. Nothing of the sandbox is left.
+    #[error("{0}")]
+    LayerLost(String),
     /// The start failed, and may have left something behind.
     #[error(transparent)]
     Fault(#[from] RuntimeFault),

@@ -19,7 +19,9 @@ use sandkeeper_agent_images::Images;
 use sandkeeper_agent_network::{Connection, Networks};
 use sandkeeper_agent_shim::cgroup::Hierarchy;
 use sandkeeper_builder::Log;
-use sandkeeper_proto::v1::{BuildResult, BuildTask, JobResult, JobTask, SandboxStats};
+use sandkeeper_proto::v1::{
+    BuildResult, BuildTask, JobResult, JobTask, LayerCommitTask, SandboxStats, TaskResult,
+};
 use tokio::net::TcpStream;
 
 use super::exec::{Exec, ExecError, ExecSpec, FilesTask};
@@ -28,8 +30,8 @@ use super::stats::{Counters, Footprint, Subject};
 use super::supervisor::Channel;
 use super::volumes::SandboxVolumes;
 use super::{
-    CANNOT_BUILD, CANNOT_COMMIT, CANNOT_RUN_CASES, CreateError, Recovered, RuntimeFault, needs_supervisor,
-    oci,
+    CANNOT_BUILD, CANNOT_COMMIT, CANNOT_RUN_CASES, CreateError, KeptLayers, Recovered, RuntimeFault,
+    needs_supervisor, oci,
 };
 use crate::duplex::Duplex;
 
@@ -68,6 +70,11 @@ pub trait Resources: Send + Sync + 'static {
 
     /// The image store. `None`: this runtime has no images.
     fn images(&self) -> Option<Images> {
+        None
+    }
+
+    /// The writable layers that outlast their generation. `None`: this runtime keeps none.
+    fn layers(&self) -> Option<Arc<KeptLayers>> {
         None
     }
 
@@ -193,7 +200,7 @@ pub trait Tasks: Resources {
         Err(needs_supervisor())
     }
 
-    /// Copies files into or out of a running sandbox that has no supervisor, as a tar stream on the returned standard
+    /// Copies files into or out of a sandbox that has no supervisor, as a tar stream on the returned standard
     /// streams. This needs no program in the sandbox.
     async fn copy(&self, _sandbox_id: &str, _files: FilesTask) -> Result<Exec, ExecError> {
         Err(needs_supervisor())
@@ -242,6 +249,16 @@ pub trait Tasks: Resources {
     /// digest. Dropping the future interrupts it.
     async fn commit(&self, _sandbox_id: &str, _namespace: &str) -> Result<String, ExecError> {
         Err(ExecError::NotSupported(CANNOT_COMMIT.to_owned()))
+    }
+
+    /// Like [`Self::commit`], with the options of a task.
+    async fn run_commit(
+        &self,
+        sandbox_id: &str,
+        namespace: &str,
+        _task: LayerCommitTask,
+    ) -> Result<TaskResult, ExecError> {
+        Ok(TaskResult { image_digest: self.commit(sandbox_id, namespace).await?, ..TaskResult::default() })
     }
 }
 

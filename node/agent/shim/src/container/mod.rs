@@ -53,6 +53,7 @@ pub(super) fn run(
     let layers: io::Result<Vec<_>> =
         locks.map(|path| File::open(path).and_then(|layers| layers.lock_shared().map(|()| layers))).collect();
     let _layers = layers.map_err(StageError::of("cannot lock the image's layers"))?;
+    super::seal::remove(spec).map_err(StageError::of("cannot mark the writable layer as in use"))?;
     let meminfo = shown_limits::generate(dir, spec, container)
         .map_err(StageError::of("cannot generate the files for --show-limits"))?;
     let launch =

@@ -32,6 +32,7 @@ pub fn check_host(dir: &Path) -> io::Result<()> {
         volatile: true,
         rootless: is_rootless(),
         no_redirects: false,
+        redirects: false,
         one_device: false,
     };
     overlay.open_detached().map(drop).and(remove())

@@ -5,14 +5,16 @@ use std::io;
 use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
 use std::os::unix::process::CommandExt;
+use std::path::Path;
 use std::process::Command;
 
 use nix::sched::{CloneFlags, setns};
 use nix::sys::prctl;
-use nix::unistd::setsid;
+use nix::unistd::{chroot, setsid};
+use sandkeeper_agent_base::overlay::{Overlay, unshare_mounts};
 
 use super::copy::copy;
-use super::protocol::{Order, Report, Task};
+use super::protocol::{FilesTask, Order, Report, Task};
 use crate::children::detach_from_parent;
 use crate::{GUEST, StageError, second_stage, supervisor};
 
@@ -36,6 +38,13 @@ pub(super) fn run(order: Order, files: Vec<OwnedFd>, outside: &UnixStream) -> i3
                 Report::Started.send(outside);
                 return i32::from(!copy(&working_dir, &task, files));
             }
+            Task::ReadLayer { overlay, path } => match change_root(&overlay) {
+                Ok(()) => {
+                    Report::Started.send(outside);
+                    return i32::from(!copy(Path::new("/"), &FilesTask::Read { path }, files));
+                }
+                Err(error) => StageError::of("cannot mount the container's files")(error),
+            },
         },
         Err(error) => error,
     };
@@ -61,6 +70,15 @@ fn enter(order: &Order, outside: &UnixStream) -> Result<(), StageError> {
             .map_err(StageError::of(format!("cannot enter the sandbox's {name} namespace")))?;
     }
     Ok(())
+}
+
+/// Makes a container's files the root directory, so that none of their links leads to the host's.
+fn change_root(overlay: &Overlay) -> io::Result<()> {
+    unshare_mounts()?;
+    // Any directory outside the layers would do, and this one exists also on a full disk.
+    overlay.mount_read_only(&overlay.work)?;
+    chroot(&overlay.work)?;
+    std::env::set_current_dir("/")
 }
 
 /// Returns only if that fails. Only a new program can have the sandbox's marks in `/proc/PID/environ`.

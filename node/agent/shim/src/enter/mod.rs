@@ -1,5 +1,5 @@
 //! Enters a running sandbox, to start the supervisor of a process sandbox or to copy the files of a container that has
-//! no supervisor.
+//! no supervisor, or no longer runs.
 //!
 //! ```text
 //! agent ──order, open files──► outside ──forks──► inside

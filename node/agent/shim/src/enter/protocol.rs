@@ -4,6 +4,7 @@ use std::io::Write;
 use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
 
+use sandkeeper_agent_base::overlay::Overlay;
 use sandkeeper_agent_base::spec::Environment;
 use serde::{Deserialize, Serialize};
 
@@ -37,6 +38,13 @@ pub enum Task {
         working_dir: PathBuf,
         /// What to copy.
         files: FilesTask,
+    },
+    /// Copy files of a container that does not run to standard output.
+    ReadLayer {
+        /// Its root file system.
+        overlay: Overlay,
+        /// The source, as an absolute path.
+        path: PathBuf,
     },
 }
 

@@ -32,6 +32,7 @@ pub fn freeze(spec: &ShimSpec, shim: ShimProcess) -> io::Result<()> {
 
 /// Thaws a process sandbox. Does nothing if it is not frozen.
 pub fn thaw(dir: &SandboxDir, spec: &ShimSpec, shim: ShimProcess) -> io::Result<()> {
+    super::seal::remove(spec)?;
     match Freezer::among(&spec.groups) {
         Some(freezer) => freezer.thaw(),
         None if dir.is_marked_frozen() => {

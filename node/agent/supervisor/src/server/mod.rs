@@ -362,7 +362,8 @@ impl Server {
                 | Task::BuildLog(_)
                 | Task::EgressLog(_)
                 | Task::ShutDown(_)
-                | Task::Commit(_),
+                | Task::Commit(_)
+                | Task::CommitLayer(_),
             )
             | None => return Err(Failure::not_supported()),
         };

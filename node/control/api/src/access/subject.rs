@@ -124,7 +124,8 @@ impl Subject {
             | Task::BuildLog(_)
             | Task::EgressLog(_)
             | Task::ShutDown(_)
-            | Task::Commit(_) => return,
+            | Task::Commit(_)
+            | Task::CommitLayer(_) => return,
         });
     }
 

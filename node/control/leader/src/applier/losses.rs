@@ -164,7 +164,9 @@ fn forgotten(state: &State, now: Timestamp) -> Vec<&AgentId> {
     });
     // A pinned volume may have data that exists only on its agent.
     let lost = lost.filter(|agent| state.disk_of(agent).volumes == 0).map(|agent| &agent.spec.agent_id);
-    let mut idle: Vec<_> = lost.filter(|id| state.held_by(id).next().is_none()).collect();
+    let is_idle =
+        |id: &&_| state.held_by(id).next().is_none() && state.uncopied_layers_on(id).next().is_none();
+    let mut idle: Vec<_> = lost.filter(is_idle).collect();
     if !idle.is_empty() {
         let paused = state.recovery_paused();
         idle.retain(|id| !paused.contains(*id));

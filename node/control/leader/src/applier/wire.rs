@@ -65,6 +65,7 @@ pub(super) fn create_command(
         restore,
         cluster_image: spec.template.root_image().map(cluster_image).map(Box::new),
         build: spec.template.build.is_some(),
+        layer_generation: layer_generation(sandbox),
         image_mounts: (spec.template.options().image_mounts().iter())
             .map(|mount| v1::ImageMount {
                 image: mount.image.as_ref().map(cluster_image),
@@ -82,7 +83,19 @@ pub(super) fn terminate_command(
 ) -> v1::TerminateCommand {
     let termination_grace = sandbox.and_then(|sandbox| sandbox.status.termination_grace).map(duration);
     let shut_down = sandbox.is_some_and(|sandbox| sandbox.status.phase != Phase::Terminating);
-    v1::TerminateCommand { sandbox_id: id.to_string(), generation, termination_grace, shut_down }
+    let layer_generation = sandbox.filter(|_| shut_down).map_or(0, layer_generation);
+    v1::TerminateCommand {
+        sandbox_id: id.to_string(),
+        generation,
+        termination_grace,
+        shut_down,
+        layer_generation,
+    }
+}
+
+/// The generation that identifies a sandbox's kept layer, or 0.
+fn layer_generation(sandbox: &Sandbox) -> Generation {
+    sandbox.spec.template.layer.as_ref().map_or(0, |layer| layer.generation)
 }
 
 /// The lease after which a sandbox must be dead if no leader acknowledges its agent's heartbeats. `None` if it may keep running.
@@ -172,6 +185,9 @@ fn actual(report: &v1::SandboxReport) -> Result<Option<Actual>, String> {
         }
         v1::SandboxState::Failed if cause == v1::SandboxCause::MemoryConsumed => {
             Some(Actual::Ended(ReportedState::MemoryConsumed { reason: reason() }))
+        }
+        v1::SandboxState::Failed if cause == v1::SandboxCause::LayerLost => {
+            Some(Actual::Ended(ReportedState::LayerLost { reason: reason() }))
         }
         v1::SandboxState::Failed if report.memory_lost => {
             Some(Actual::Ended(ReportedState::MemoryLost { reason: reason() }))

@@ -5,6 +5,7 @@ mod backlog;
 mod create;
 mod egress;
 mod heartbeat;
+mod layers;
 mod pending;
 mod pressure;
 mod progress;
@@ -40,6 +41,7 @@ use tracing::warn;
 use self::activity::Activity;
 use self::backlog::Backlog;
 use self::create::has_volumes;
+use self::layers::SentLayers;
 use self::pending::Finished;
 use self::progress::Progress;
 use self::sending::SentSettings;
@@ -131,6 +133,9 @@ pub struct Worker {
     unknown: Unknown,
     /// `None` if the agent does not support volumes.
     volumes: Option<Box<VolumeSync>>,
+    layers: Option<SentLayers>,
+    /// A command has named a layer since the last plan. That layer may be discarded before any plan lists it.
+    named_layer: bool,
     reporting: BTreeSet<SandboxId>,
     /// Reconciled again when the outbox has capacity.
     wants_outbox: BTreeSet<SandboxId>,
@@ -198,6 +203,8 @@ impl Worker {
             unconfirmed: BTreeSet::new(),
             unknown: Unknown::default(),
             volumes,
+            layers: None,
+            named_layer: false,
             reporting: BTreeSet::new(),
             wants_outbox: BTreeSet::new(),
             wants_report: BTreeSet::new(),
@@ -317,6 +324,7 @@ impl Worker {
             self.ask(state);
         }
         self.retry(state);
+        self.plan_layers(state);
     }
 
     fn lives(&self) -> bool {

@@ -213,7 +213,7 @@ async fn start(
         created_sandbox = sandbox::enter(&caller, &created_sandbox.sandbox_id).await?;
     }
     if is_stopped_by_timeout(request.options.as_deref()) {
-        sandbox::require_disk(&created_sandbox, "keep the files of")?;
+        created_sandbox = sandbox::keep_files(&caller.client, created_sandbox).await?;
     }
     sandbox::update(&caller.client, created_sandbox, |sandbox| {
         let labels = (!sandbox.labels.contains_key(STARTED_LABEL))
@@ -305,11 +305,6 @@ async fn from_snapshot(
     if let Some((field, _)) = overrides.into_iter().find(|(_, set)| *set) {
         return Err(unsupported::option(field, "a sandbox from a snapshot has the settings of its source"));
     }
-    // A stop on expiry erases the files outside volumes.
-    if is_stopped_by_timeout(options.as_deref()) && !sandbox::has_disk(&snapshot) {
-        let problem = format!("cannot keep the files at the timeout: snapshot {template} has no disk");
-        return Err(sandbox::no_disk(&snapshot, &problem, "take a snapshot of a new sandbox"));
-    }
     labels.insert(sandbox::TEMPLATE_LABEL.to_owned(), template);
     labels.extend(sandbox::origin_label(&snapshot));
     let ttl = if let Some(Expiry::Ttl(ttl)) = expiry { Some(ttl) } else { None };
@@ -323,13 +318,16 @@ async fn from_snapshot(
     if !snapshot.saved_on_machine.is_empty() {
         request.envs = std::mem::take(&mut envs);
     }
-    let forked = match egress {
+    let mut forked = match egress {
         Some(egress) => {
             let rules = egress.for_sandbox(caller, &snapshot).await?;
             Box::pin(fork::copy_with_rules(caller, request, &rules)).await?
         }
         None => fork::copy(caller, request).await?,
     };
+    if is_stopped_by_timeout(options.as_deref()) {
+        forked = sandbox::keep_files(&caller.client, forked).await?;
+    }
     let change = Change { envs, expiry_policy: options.map(|options| *options), ..Change::default() };
     fork::finish(caller, forked, labels, change, queue_timeout).await
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use axum::http::StatusCode;
 use jiff::Timestamp;
 use sandkeeper_client::v1::{self, Phase};
-use sandkeeper_client::{Client, ClientError, Code};
+use sandkeeper_client::{Client, ClientError, Code, versions};
 use serde::Serialize;
 
 use crate::auth::Caller;
@@ -286,18 +286,31 @@ pub(super) fn require_disk(sandbox: &v1::Sandbox, action: &str) -> Result<(), Ap
         return Ok(());
     }
     let problem = format!("cannot {action} sandbox {}: it has no disk", sandbox.sandbox_id);
-    Err(no_disk(sandbox, &problem, "create a new sandbox"))
-}
-
-/// An error that says how the template of `sandbox` gets a disk. `next_step` is what to do after that.
-pub(super) fn no_disk(sandbox: &v1::Sandbox, problem: &str, next_step: &str) -> ApiError {
     let template = origin(sandbox).map_or("TEMPLATE", String::as_str);
     let template =
         template.split_once('/').map_or(template.to_owned(), |(owner, name)| format!("{name} -n {owner}"));
-    let message =
-        format!("{problem}; run `sandkeeper template update {template} --disk 10GiB`, and {next_step}");
+    let message = format!(
+        "{problem}; run `sandkeeper template update {template} --disk 10GiB`, which needs agents with root, and create a new sandbox"
+    );
     // The SDKs take a 409 from a pause to mean that the sandbox is already paused.
-    ApiError::new(StatusCode::BAD_REQUEST, "NO_DISK", message)
+    Err(ApiError::new(StatusCode::BAD_REQUEST, "NO_DISK", message))
+}
+
+/// Makes every stop keep the files of a sandbox, also the one at its timeout.
+pub(super) async fn keep_files(client: &Client, sandbox: v1::Sandbox) -> Result<v1::Sandbox, ApiError> {
+    const ACTION: &str = "keep the files of";
+    if has_disk(&sandbox) || !client.has_version(versions::KEEP_FILES_OPTION).await? {
+        return require_disk(&sandbox, ACTION).map(|()| sandbox);
+    }
+    let request = v1::UpdateSandboxRequest {
+        r#ref: Some(by_id(&sandbox.sandbox_id)),
+        update_mask: Some(prost_types::FieldMask { paths: vec!["keep_files".to_owned()] }),
+        options: Some(v1::SandboxOptions { keep_files: true, ..Default::default() }),
+        ..Default::default()
+    };
+    let updated =
+        client.update(request).await.map_err(|error| with_disk_advice(error.into(), &sandbox, ACTION))?;
+    Ok(updated.sandbox.unwrap_or_default())
 }
 
 /// Says how a template gets a disk, if the decider has found that the sandbox's agent cannot do without one.

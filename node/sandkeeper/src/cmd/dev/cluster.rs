@@ -283,7 +283,7 @@ impl Cluster {
         let at_the_end = if layout.is_temporary() {
             "removes its data"
         } else {
-            "keeps its data. Sandboxes with volumes are only stopped"
+            "keeps its data. Sandboxes with volumes or files to keep are only stopped"
         };
         let agents = self.client.list_agents(v1::ReadOptions::default()).await?.agents;
         let volumes = match volumes::unavailable(&agents) {
@@ -391,15 +391,39 @@ impl Cluster {
         }
     }
 
-    /// Stops a sandbox whose volumes are kept, and terminates any other.
+    /// Stops a sandbox whose volumes or files are kept, and terminates any other.
     async fn end(&self, client: &Client, sandbox: v1::Sandbox) -> Result<(), ClientError> {
+        let keeps_files = sandbox.has_kept_files
+            || sandbox.phase() == v1::Phase::Suspended
+            || sandbox.options.as_ref().is_some_and(|options| options.keep_files);
         let r#ref = Some(v1::SandboxRef { sandbox_id: sandbox.sandbox_id, ..Default::default() });
-        if sandbox.has_kept_files && !self.layout.is_temporary() {
-            let request = v1::StopSandboxRequest { r#ref, keep_files: true, ..Default::default() };
-            if let Err(error) = client.stop(request).await {
-                output::warning(&format!("{} keeps only the files of its last stop: {error}", sandbox.name));
+        if keeps_files && !self.layout.is_temporary() {
+            let request =
+                v1::StopSandboxRequest { r#ref: r#ref.clone(), keep_files: true, ..Default::default() };
+            let mut stopped = client.stop(request.clone()).await;
+            // With this option, a stop leaves the files on the agent if they cannot be copied.
+            let update = v1::UpdateSandboxRequest {
+                r#ref: r#ref.clone(),
+                update_mask: Some(prost_types::FieldMask { paths: vec!["keep_files".to_owned()] }),
+                options: Some(v1::SandboxOptions { keep_files: true, ..Default::default() }),
+                ..Default::default()
+            };
+            if stopped.is_err() && client.update(update).await.is_ok() {
+                stopped = client.stop(request).await;
             }
-            return Ok(());
+            match stopped {
+                Ok(_) => return Ok(()),
+                Err(error) if sandbox.has_kept_files => {
+                    output::warning(&format!(
+                        "{} keeps only the files of its last stop: {error}",
+                        sandbox.name
+                    ));
+                    return Ok(());
+                }
+                // It is not a container, or is on an agent that cannot copy it.
+                Err(ClientError::Refused(refusal)) if refusal.error_cause() == v1::ErrorCause::NeedsDisk => {}
+                Err(error) => output::warning(&format!("cannot keep the files of {}: {error}", sandbox.name)),
+            }
         }
         let ended = if self.layout.is_temporary() || sandbox.volumes.is_empty() {
             client.terminate(v1::TerminateSandboxRequest { r#ref, ..Default::default() }).await.map(drop)

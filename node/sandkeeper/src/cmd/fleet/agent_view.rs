@@ -9,7 +9,9 @@ const MACHINE: &str = "machine=";
 /// READY or LOST, followed by the cordon, drain, recovery, store and pressure flags that apply.
 fn status(agent: &v1::Agent) -> String {
     let status = agent.status().as_str_name().trim_start_matches("AGENT_STATUS_");
-    let holds = agent.allocated.is_some_and(|allocated| allocated.slots > 0) || agent.pinned_volumes > 0;
+    let holds = agent.allocated.is_some_and(|allocated| allocated.slots > 0)
+        || agent.pinned_volumes > 0
+        || agent.pinned_layers > 0;
     let cordoned = match (&agent.drain, holds) {
         (Some(_), true) => ",DRAINING",
         (Some(_), false) => ",DRAINED",
@@ -93,6 +95,10 @@ pub fn details(agent: &v1::Agent) -> String {
         ("allocated", capacity(agent.allocated)),
         ("free", capacity(agent.free)),
         ("pinned volumes", human::number_or_none(agent.pinned_volumes)),
+        (
+            "uncopied containers",
+            if agent.pinned_layers == 0 { String::new() } else { agent.pinned_layers.to_string() },
+        ),
         ("version", agent.version.clone()),
         ("ledger", incarnation.ledger_id),
         ("start", incarnation.start.to_string()),

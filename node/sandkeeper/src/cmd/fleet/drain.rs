@@ -88,6 +88,13 @@ pub async fn run(args: DrainArgs, context: &Context) -> Result<(), CliError> {
     }
     let agent = answer.agent.unwrap_or_default();
     let (id, left) = (&agent.agent_id, agent.allocated.unwrap_or_default().slots);
+    if left == 0 && agent.pinned_volumes == 0 {
+        note(format!(
+            "error: {}. The drain continues: run `agents drain {id}` to keep waiting.",
+            layer_progress(&agent)
+        ));
+        return Err(CliError::Shown);
+    }
     if left == 0 {
         note(format!(
             "error: {} still pinned to {id}. The drain continues: run `agents drain {id}` to keep waiting, or see \
@@ -119,7 +126,9 @@ async fn wait(client: &Client, mut agent: v1::Agent, until: Option<Instant>) -> 
                 if left == 0 { volumes_are(agent.pinned_volumes) } else { sandboxes_are(left) }
             )));
         }
-        let progress = if left == 0 {
+        let progress = if left == 0 && agent.pinned_volumes == 0 {
+            layer_progress(&agent)
+        } else if left == 0 {
             volume_progress(&agent, &pinned_to(client, &agent.agent_id).await?)
         } else {
             let here = on_agent(client, &agent.agent_id).await?;
@@ -214,6 +223,15 @@ fn volume_progress(agent: &v1::Agent, pinned: &[v1::Volume]) -> String {
         agent.agent_id,
         volumes_are(agent.pinned_volumes),
         first_names(pinned.iter().map(one))
+    )
+}
+
+/// A progress report once only the files of stopped containers are left.
+fn layer_progress(agent: &v1::Agent) -> String {
+    let containers = human::count(agent.pinned_layers as usize, "container");
+    format!(
+        "{}: copying the files of {containers}, which needs a volume store and storage quota",
+        agent.agent_id
     )
 }
 

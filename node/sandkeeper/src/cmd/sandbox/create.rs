@@ -227,7 +227,7 @@ mod tests {
             home-from=base secret-env=S=t disk=2GB request-id=r1 namespace=default template=shared/t no-init allow-setuid \
             idle-timeout=5m idle-action=stop on-expiry=suspend paused-retention=1h resume-ttl=2m auto-resume \
             public-port=81 preview-host=localhost preview-origin=https://app.example.com egress-deny=A.test,10.0.0.1 egress-intercept \
-            egress-header=a.test=Accept:a,${secret:B} always-pull no-activity nesting show-limits save-memory idle-cpu=0.1 \
+            egress-header=a.test=Accept:a,${secret:B} always-pull no-activity keep-files nesting show-limits save-memory idle-cpu=0.1 \
             mount-image=data:1:/mnt mount-host=data/sub:/work:ro";
         let mut covered = vec!["batch", "stream", "secret-env-file", "env-from", "require-fit"];
         for probe in [

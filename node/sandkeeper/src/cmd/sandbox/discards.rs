@@ -24,6 +24,11 @@ pub fn has_root_on_volume(sandbox: &v1::Sandbox) -> bool {
         || (sandbox.has_kept_files && sandbox.options.as_ref().is_some_and(|options| options.save_memory))
 }
 
+/// Whether it was created with `--keep-files`.
+pub fn always_keeps_files(sandbox: &v1::Sandbox) -> bool {
+    sandbox.options.as_ref().is_some_and(|options| options.keep_files)
+}
+
 pub fn note_memory(before: &v1::Sandbox) {
     if !before.saved_on_machine.is_empty() {
         note(format!("The saved memory of {} is discarded.", before.name));

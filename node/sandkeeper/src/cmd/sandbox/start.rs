@@ -51,11 +51,8 @@ pub async fn run(args: StartArgs, context: &Context) -> Result<(), CliError> {
     };
     if restarts {
         discards::note_memory(&before);
-        if !discards::has_root_on_volume(&before) {
-            discards::note_files(
-                &before,
-                if before.has_kept_files { ", except those that its last stop has kept" } else { "" },
-            );
+        if !discards::has_root_on_volume(&before) && !before.has_kept_files {
+            discards::note_files(&before, "");
         }
     }
     wait::print_started(header, sandbox, args.wait, context).await

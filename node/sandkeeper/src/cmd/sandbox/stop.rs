@@ -21,10 +21,11 @@ use crate::cmd::volume::transfers;
 /// and releases its slot, CPU, memory and ports. Files outside its volumes are lost, and so is the saved memory of a
 /// suspended sandbox. Run `sandkeeper start` to start it again.
 ///
-/// For a sandbox without volumes, this command is the same as `sandkeeper terminate`, unless you add --keep.
+/// For a sandbox without volumes, this command is the same as `sandkeeper terminate`, unless you add --keep. One that
+/// was created with --keep-files always stays, with all its files.
 ///
 /// With --keep-files, a container gets all of its files back at its next start, on any agent. If it has neither a disk nor
-/// --save-memory, it is frozen, its files are copied to the volume store, and it is then killed.
+/// --save-memory, it is frozen, its files are copied to the volume store, and it is then stopped. This also works after an exit.
 #[derive(Args, Debug)]
 #[command(
     after_help = "Examples:\n  sandkeeper stop dev\n  sandkeeper stop dev --keep-files\n  sandkeeper stop dev db --wait\n  \
@@ -85,7 +86,8 @@ async fn stop(
     };
     let is_stopped = matches!(before.phase(), v1::Phase::Stopping | v1::Phase::Stopped);
     let has_volumes = !before.volumes.is_empty() && before.phase() != v1::Phase::Terminating;
-    let stays = has_volumes || *keep || *keep_files || (is_stopped && before.has_kept_files);
+    let has_option = discards::always_keeps_files(&before) && before.phase() != v1::Phase::Terminating;
+    let stays = has_volumes || has_option || *keep || *keep_files || (is_stopped && before.has_kept_files);
     let request = selection.request(target)?;
     let ended = if stays {
         let v1::TerminateSandboxRequest { request_id, r#ref, expected_revision, termination_grace, .. } =
@@ -108,7 +110,7 @@ async fn stop(
         client.terminate(v1::TerminateSandboxRequest { only_without_volumes: true, ..request }).await?
     };
     discards::note_memory(&before);
-    if !keep_files && !is_stopped {
+    if !keep_files && !has_option && !is_stopped {
         discards::note_files(&before, "; `stop --keep-files` keeps those of a container");
     }
     Ok(ended)
@@ -143,6 +145,12 @@ async fn stop_keeping_files(
         }
         Some(after) if discards::has_root_on_volume(&after) => {
             note(format!("The files of {name} are on its volumes."))
+        }
+        Some(after)
+            if after.has_kept_files
+                && (before.phase() == v1::Phase::Failed || discards::always_keeps_files(&after)) =>
+        {
+            note(format!("The files of {name} are on agent {agent}, which copies them to the volume store."));
         }
         Some(after) if after.has_kept_files => note(format!("The files of {name} are in the volume store.")),
         Some(_) => {}

@@ -270,7 +270,7 @@ fn effect(before: &v1::Sandbox, after: &v1::Sandbox, sets_secrets: bool) -> Stri
     if before.envs == after.envs && same_secrets {
         format!("The environment of {name} is unchanged.")
     } else if is_active(after) && before.phase() != v1::Phase::Pending {
-        let files = if super::discards::has_root_on_volume(after) {
+        let files = if super::discards::has_root_on_volume(after) || after.has_kept_files {
             "it keeps its files"
         } else {
             "files outside its volumes are lost"

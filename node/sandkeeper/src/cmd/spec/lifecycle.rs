@@ -34,6 +34,9 @@ pub struct LifecycleArgs {
     /// Make a suspend save the container's processes and free its capacity; needs an agent with --allow-save-memory
     #[arg(long)]
     save_memory: bool,
+    /// Keep all files of the container through every stop, drain, update and restart, until a reset or terminate
+    #[arg(long)]
+    keep_files: bool,
     /// Record no commands, output or transfers, and do not keep the log after the sandbox has stopped
     #[arg(long)]
     no_activity: bool,
@@ -169,6 +172,7 @@ impl LifecycleArgs {
             mount_images: self.mount_images.clone(),
             mount_hosts: self.mount_hosts.clone(),
             no_activity: self.no_activity,
+            keep_files: self.keep_files,
         };
         request.options = (options != v1::SandboxOptions::default()).then(|| Box::new(options));
         Ok(())

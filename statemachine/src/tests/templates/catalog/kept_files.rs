@@ -23,17 +23,17 @@ pub(super) fn with_box(failure_policy: FailurePolicy) -> World {
     world
 }
 
-fn stop_keeping() -> Command {
+pub(super) fn stop_keeping() -> Command {
     Command::StopKeepingFiles { target: by_name("box"), grace: None }
 }
 
-fn start_box() -> Command {
+pub(super) fn start_box() -> Command {
     Command::StartSandbox { target: by_name("box"), wait: false, mode: None, queue: None }
 }
 
 impl World {
     /// The agent uploads the image with this manifest.
-    fn commit(&mut self, manifest: u8) -> Command {
+    pub(super) fn commit(&mut self, manifest: u8) -> Command {
         self.upload_blobs(&[manifest]);
         let target = Target { expected_revision: Some(self.named("box").status.revision), ..by_name("box") };
         Command::KeepFiles { target, image: content(&[manifest, 2]) }

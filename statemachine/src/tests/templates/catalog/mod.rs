@@ -5,6 +5,7 @@ mod containers;
 mod images;
 mod jobs;
 mod kept_files;
+mod layers;
 mod new_image;
 
 use std::convert::Infallible;
@@ -72,7 +73,7 @@ fn upload(blob: u8, object: Uuid) -> [Command; 2] {
 /// The first blob is the manifest.
 fn content(blobs: &[u8]) -> Arc<ImageContent> {
     let (media_type, all) = ("manifest".into(), blobs.iter().copied().map(digest).collect());
-    Arc::new(ImageContent { digest: digest(blobs[0]), media_type, blobs: all })
+    Arc::new(ImageContent { digest: digest(blobs[0]), media_type, base: None, blobs: all })
 }
 
 fn tag(name: &str, blobs: &[u8]) -> Command {

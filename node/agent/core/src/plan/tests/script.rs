@@ -143,7 +143,13 @@ impl Script {
             },
             "terminate" => {
                 let grace = line.number("grace").map(Duration::from_secs);
-                Body::Terminate { sandbox_id: line.word(1), generation, grace, shut_down: false }
+                Body::Terminate {
+                    sandbox_id: line.word(1),
+                    generation,
+                    grace,
+                    shut_down: false,
+                    kept_layer: None,
+                }
             }
             "update" => {
                 let (sandbox_id, frozen) = (line.word(1), line.words.contains(&"frozen"));

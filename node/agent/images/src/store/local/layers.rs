@@ -72,6 +72,7 @@ impl Layers {
             volatile: false,
             rootless,
             no_redirects: false,
+            redirects: false,
             one_device: false,
         }
     }
@@ -109,6 +110,17 @@ impl Layers {
         }
         fs::set_permissions(upper, root.permissions())
     }
+}
+
+/// Applies the layer in `blob` to an overlay that is not mounted. `check` is asked before more bytes are written. Blocks.
+pub fn unpack_into(
+    blob: File,
+    overlay: &Overlay,
+    ids: IdMap,
+    check: &dyn Fn(u64) -> io::Result<()>,
+) -> io::Result<()> {
+    let limits = Limits { bytes: max_unpacked(&blob)?, content: Content::Layer, check };
+    apply(&mut decompress(blob)?, &overlay.open_detached()?, ids, &limits).map(drop).map_err(with_entry)
 }
 
 /// Unpacks the untrusted archive of a container engine's data into the directory `top`, within the limits of a layer.

@@ -36,7 +36,7 @@ use sandkeeper_volumes::Reserve;
 use sandkeeper_volumes::disk_space::{INODES_LEFT, Level, MIB, Space};
 
 pub(crate) use self::apply::{Limits, apply, with_entry};
-pub use self::layers::{Layers, unpack_nested};
+pub use self::layers::{Layers, unpack_into, unpack_nested};
 pub(crate) use self::writer::Writer;
 use crate::error::ImageError;
 use crate::manifest::{self, MAX_DOCUMENT};

@@ -22,7 +22,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use sandkeeper_agent_base::causes::with_causes;
 use sandkeeper_agent_base::ended::Ended;
-use sandkeeper_agent_base::files::{self, FileFault};
+use sandkeeper_agent_base::files::FileFault;
 use sandkeeper_agent_base::logs::Clock;
 use sandkeeper_agent_shim::cgroup::Hierarchy;
 use sandkeeper_agent_shim::enter::Host;
@@ -38,7 +38,7 @@ use super::exec::ExecError;
 use super::shim_client::{self, Guarded, Guards, Start, Traces};
 use super::stats::{Footprint, Scans, Subject};
 use super::waiting::Waiting;
-use super::{CreateError, Exited, Recovered, RuntimeFault, SandboxVolumes, saved_container};
+use super::{CreateError, Exited, KeptLayers, Recovered, RuntimeFault, SandboxVolumes, saved_container};
 use crate::config::{AgentConfig, RuntimeConfig};
 
 /// How often the sizes of changing logs are checked. This is the precision of their timestamps.
@@ -58,6 +58,7 @@ pub(super) struct Shims {
     /// Timestamps the logs that workloads write themselves. A container's shim does that for its log.
     pub(super) clock: Arc<Clock>,
     pub(super) volumes: SandboxVolumes,
+    pub(super) layers: Arc<KeptLayers>,
     pub(super) waiting: Waiting,
     pub(super) scans: Scans,
     /// The files and directories with the agent's credentials.
@@ -98,7 +99,11 @@ impl Shims {
                 (false, SandboxVolumes::unavailable(format!("volumes need a mount namespace: {reason}")))
             }
         };
+        let data_dir = guards.data_dir.clone();
+        let boot_id = guards.boot_id.clone();
+        let layers = Arc::new(blocking(move || KeptLayers::open(data_dir, boot_id)).await?);
         Ok(Self {
+            layers,
             guards,
             hierarchy,
             namespaces,
@@ -113,10 +118,14 @@ impl Shims {
         })
     }
 
-    /// Starts to timestamp the logs, until [`Self::release`].
+    /// Starts to timestamp the logs and to seal layers, until [`Self::release`].
     pub(super) fn begin(self) -> Arc<Self> {
         let shims = Arc::new(self);
         shims.guards.spawn(note_times(Arc::clone(&shims)));
+        let sealing = Arc::clone(&shims);
+        shims.guards.spawn(async move {
+            sealing.guards.unless_released(Arc::clone(&sealing.layers).keep_sealing()).await;
+        });
         shims
     }
 
@@ -134,16 +143,33 @@ impl Shims {
         self.guards.data_dir.join("work").join(sandbox_id)
     }
 
+    /// The directory of a container's kept layer, if it has one.
+    pub(super) fn kept_layer(&self, sandbox_id: &str) -> Option<PathBuf> {
+        self.layers.newest(sandbox_id).map(|id| self.layers.path(&id))
+    }
+
     /// See [`super::Measurement::footprint`]. `directories`: those that the sandbox has elsewhere.
     pub(super) async fn footprint(&self, sandbox_id: &str, mut directories: Vec<PathBuf>) -> Footprint {
         directories.insert(0, self.work(sandbox_id));
+        directories.extend(self.kept_layer(sandbox_id));
         blocking(move || Footprint::below(directories, Footprint::TIME_LIMIT)).await
     }
 
     /// See [`super::Lifecycle::discard_files`].
     pub(super) async fn discard_files(&self, sandbox_id: &str) -> Result<(), RuntimeFault> {
+        let turn = self.layers.turn(sandbox_id, true).await;
+        // The next generation may have started meanwhile.
+        if self.guards.handle(sandbox_id).is_some() {
+            return Ok(());
+        }
         let work = self.work(sandbox_id);
-        Ok(blocking(move || files::remove(&work)).await?)
+        let layers = Arc::clone(&self.layers);
+        let id = sandbox_id.to_owned();
+        blocking(move || {
+            let _turn = turn;
+            Ok(layers.discard(&id, &work)?)
+        })
+        .await
     }
 
     /// The agent's credentials, as absolute paths. A directory that contains the data directory cannot be hidden. Blocks.
@@ -189,7 +215,12 @@ impl Shims {
     async fn complete(&self, sandbox_id: &str, ended: Ended) -> Result<Ended, RuntimeFault> {
         if self.is_container(sandbox_id) {
             let dir = self.guards.dir(sandbox_id);
-            return Ok(blocking(move || saved_container::with_record(&dir, ended)).await?);
+            let layers = Arc::clone(&self.layers);
+            let completed = blocking(move || {
+                dir.read_spec().iter().flatten().for_each(|spec| layers.seal(spec));
+                saved_container::with_record(&dir, ended)
+            });
+            return Ok(completed.await?);
         }
         if !self.runs_virtual_machines {
             return Ok(ended);
@@ -219,7 +250,11 @@ impl Shims {
     pub(super) async fn release(self: &Arc<Self>) {
         self.guards.release().await;
         let shims = Arc::clone(self);
-        blocking(move || shims.hierarchy.leave()).await;
+        blocking(move || {
+            shims.layers.complete_seals();
+            shims.hierarchy.leave();
+        })
+        .await;
     }
 }
 

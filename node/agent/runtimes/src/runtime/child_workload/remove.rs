@@ -67,6 +67,7 @@ fn clear_files(shims: &Shims, id: &str) -> Result<(), RuntimeFault> {
     if let Some(spec) = spec {
         let of_runtime = spec.container.iter().flat_map(|container| &container.other_groups);
         spec.groups.iter().chain(of_runtime).try_for_each(remove_group)?;
+        shims.layers.release(&spec)?;
         if spec.container.is_some_and(|container| container.program.flavor == Flavor::Runsc) {
             // Newer versions put their socket here if the path of their state directory is too long.
             files::remove(Path::new(&format!("/var/run/runsc-{id}.sock")))?;

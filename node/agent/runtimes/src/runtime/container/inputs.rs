@@ -40,6 +40,8 @@ pub(in crate::runtime) struct Sources<'a> {
     pub(in crate::runtime) volumes: &'a SandboxVolumes,
     pub(in crate::runtime) waiting: &'a Waiting,
     pub(in crate::runtime) ids: IdMap,
+    /// The image of the writable layer that the container continues with.
+    pub(in crate::runtime) kept_image: Option<&'a Arc<Image>>,
 }
 
 /// Pulls the image and mounts the volumes concurrently. After a failure, no volume is held.
@@ -64,6 +66,7 @@ pub(in crate::runtime) async fn obtain(
             (None, Some((volume, dir))) => {
                 Box::pin(image_of_disk(sources, spec, volume, dir.join(ROOT))).await?
             }
+            (None, None) if let Some(image) = sources.kept_image => (Arc::clone(image), None),
             (None, None) if spec.build => (Arc::new(Image::scratch()), None),
             (None, None) => (ensure(sources.waiting, sources.images, spec, spec.stored_image()).await?, None),
         };
@@ -158,7 +161,9 @@ pub(in crate::runtime) async fn hand_over(
         }
         let dir = volume.source.clone();
         let owner = Owner::new(ids.host(user.uid), ids.host(user.gid));
-        blocking(move || home_owner::hand_over(&dir, owner))
+        // A new home has just got the image's files, which keep their owners.
+        let change = if volume.is_new { home_owner::claim } else { home_owner::hand_over };
+        blocking(move || change(&dir, owner))
             .await
             .map_err(|error| StartError::Here(format!("cannot set the owner of {}: {error}", volume.spec)))?;
     }

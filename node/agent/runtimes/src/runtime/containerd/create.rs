@@ -173,7 +173,9 @@ async fn make(
     instructions: &Instructions,
 ) -> Result<PreparedContainer, StartError> {
     let Shared { images, volumes, waiting, ids, .. } = &**shared;
-    let inputs = inputs::obtain(Sources { images, volumes, waiting, ids: *ids }, &order.spec).await?;
+    let inputs =
+        inputs::obtain(Sources { images, volumes, waiting, ids: *ids, kept_image: None }, &order.spec)
+            .await?;
     if let Some(source) =
         inputs.disk.as_ref().map(Disk::dir).or(inputs.binds.first().map(|volume| &*volume.source))
         && let Some(reason) = mount_visibility::hidden_volume(&shared.config.address, source).await

@@ -21,17 +21,17 @@ use sandkeeper_agent_images::Images;
 use sandkeeper_agent_shim::cgroup::Hierarchy;
 use sandkeeper_async::blocking;
 use sandkeeper_builder::Log;
-use sandkeeper_proto::v1::{BuildResult, BuildTask, SandboxStats};
+use sandkeeper_proto::v1::{BuildResult, BuildTask, LayerCommitTask, SandboxStats, TaskResult};
 use tokio::sync::mpsc;
 
 use super::child_workload::{self, Shims};
-use super::exec::ExecError;
+use super::exec::{Exec, ExecError, FilesTask};
 use super::oci::{self, Containers};
 use super::shim_client::{self, Guards, Swept};
 use super::stats::{Counters, Subject};
 use super::supervisor::Channel;
 use super::{
-    CreateError, Exited, Footprint, Lifecycle, Measurement, Recovered, Resources, RuntimeFault,
+    CreateError, Exited, Footprint, KeptLayers, Lifecycle, Measurement, Recovered, Resources, RuntimeFault,
     SandboxVolumes, Suspension, Tasks, images,
 };
 use crate::config::{AgentConfig, OciConfig, ProcessConfig};
@@ -105,6 +105,10 @@ impl Resources for NativeRuntime {
         self.containers.as_ref().map(|containers| containers.images.clone())
     }
 
+    fn layers(&self) -> Option<Arc<KeptLayers>> {
+        self.containers.as_ref().map(|_| Arc::clone(&self.shims.layers))
+    }
+
     fn directory(&self, sandbox_id: &str) -> Option<PathBuf> {
         Some(self.shims.guards.dir(sandbox_id).path().to_owned())
     }
@@ -171,12 +175,14 @@ impl Lifecycle for NativeRuntime {
     }
 
     async fn remove(&self, sandbox_id: &str, grace: Duration) -> Result<(), RuntimeFault> {
+        let _turn = self.shims.layers.turn(sandbox_id, true).await;
         child_workload::remove(&self.shims, sandbox_id, grace).await
     }
 
     async fn sweep(&self) -> Result<Swept, RuntimeFault> {
         let swept = shim_client::sweep(&self.shims).await?;
         if let Some(containers) = &self.containers {
+            self.shims.layers.collect().await;
             containers.sweep().await?;
         }
         Ok(swept)
@@ -263,11 +269,27 @@ impl Tasks for NativeRuntime {
     }
 
     async fn commit(&self, sandbox_id: &str, namespace: &str) -> Result<String, ExecError> {
+        Ok(self.run_commit(sandbox_id, namespace, LayerCommitTask::default()).await?.image_digest)
+    }
+
+    async fn copy(&self, sandbox_id: &str, files: FilesTask) -> Result<Exec, ExecError> {
+        match (&self.containers, files) {
+            (Some(containers), FilesTask::Read { path }) => containers.read_layer(sandbox_id, &path).await,
+            _ => Err(ExecError::NotRunning),
+        }
+    }
+
+    async fn run_commit(
+        &self,
+        sandbox_id: &str,
+        namespace: &str,
+        task: LayerCommitTask,
+    ) -> Result<TaskResult, ExecError> {
         let containers = self
             .containers
             .as_ref()
             .ok_or_else(|| ExecError::NotSupported(super::CANNOT_COMMIT.to_owned()))?;
-        let committed = containers.commit(sandbox_id, namespace).await;
+        let committed = Box::pin(containers.commit(sandbox_id, namespace, task)).await;
         committed.map_err(|why| ExecError::CanNotStart(format!("cannot copy the sandbox's files: {why}")))
     }
 }

@@ -12,7 +12,8 @@ pub(super) async fn stats(shims: &Shims, sandbox: &SandboxSpec) -> Result<v1::Sa
     let sandbox_id = &sandbox.sandbox_id;
     let subject = shims.subject(sandbox_id).await?;
     let disks = async {
-        let work = shims.work(sandbox_id);
+        let kept = sandbox.layer_generation.and_then(|_| shims.kept_layer(sandbox_id));
+        let work = kept.unwrap_or_else(|| shims.work(sandbox_id));
         let path =
             if sandbox.image.is_empty() { work.to_string_lossy().into_owned() } else { "/".to_owned() };
         let own = shims.scans.usage(sandbox_id, path, blocking(move || directory_bytes(work))).await;

@@ -25,7 +25,7 @@ use sandkeeper_async::blocking;
 use serde_json::Value;
 
 use super::bundle::{self, Setup};
-use super::{Containers, memory, nested_data};
+use super::{Containers, layer, memory, nested_data};
 use crate::runtime::CreateError;
 use crate::runtime::container::inputs::{self, Inputs, Sources};
 use crate::runtime::container::mount_points;
@@ -34,6 +34,7 @@ use crate::runtime::container::supervisor::start::StartReport;
 use crate::runtime::container::user::User;
 use crate::runtime::container::{architecture, class_of, home, init_layer, supervisor};
 use crate::runtime::images::{StartError, image_volumes, start_error, stop_signal};
+use crate::runtime::kept_layers::StoredLayer;
 use crate::runtime::oom_score;
 use crate::runtime::shim_client::{self, create_empty_dir};
 
@@ -54,9 +55,11 @@ impl Containers {
         // Only a version 1 group can be joined without the kernel's host-wide lock, and runc does not do that.
         let takes_lock = matches!(self.shims.hierarchy, Hierarchy::V2(_))
             || class_of(&order.spec, &self.programs).is_ok_and(|program| program.flavor == Flavor::Runc);
+        let _turn = self.shims.layers.turn(&order.spec.sandbox_id, true).await;
+        let kept = Box::pin(self.find_layer(&order.spec)).await?.map(Arc::new);
         for attempt in 1.. {
             self.shims.note_container(&order.spec.sandbox_id);
-            let start = Box::pin(self.start(&order.spec, instructions.clone()));
+            let start = Box::pin(self.start(&order.spec, instructions.clone(), kept.as_ref()));
             let started = if takes_lock { self.cgroup_lock.primed_for(start).await } else { start.await };
             let Err(error) = started else { break };
             let error = self.after_failed_restore(&order.spec, error).await?;
@@ -81,10 +84,24 @@ impl Containers {
         self.max_starts - self.starts.available_permits() >= BURST
     }
 
-    async fn start(&self, sandbox: &SandboxSpec, first: Instructions) -> Result<(), StartError> {
+    async fn start(
+        &self,
+        sandbox: &SandboxSpec,
+        first: Instructions,
+        kept: Option<&Arc<StoredLayer>>,
+    ) -> Result<(), StartError> {
         let (shims, guards, id) = (&self.shims, &self.shims.guards, &sandbox.sandbox_id);
-        let sources =
-            Sources { images: &self.images, volumes: &shims.volumes, waiting: &shims.waiting, ids: self.ids };
+        let kept_image = match kept {
+            Some(layer) => Some(self.kept_image(layer).await?),
+            None => None,
+        };
+        let sources = Sources {
+            images: &self.images,
+            volumes: &shims.volumes,
+            waiting: &shims.waiting,
+            ids: self.ids,
+            kept_image: kept_image.as_ref(),
+        };
         let (inputs, mounted) =
             tokio::try_join!(inputs::obtain(sources, sandbox), Box::pin(self.obtain_image_mounts(sandbox)))?;
         let layers = self.images.layers(&inputs.image).await.map_err(|error| match &error {
@@ -104,8 +121,10 @@ impl Containers {
         } else {
             self.starts.acquire().await
         };
-        let (spec, attached) =
-            tokio::join!(self.prepare(sandbox, &inputs, (&layers, &mounted), &first), guards.attach(sandbox));
+        let (spec, attached) = tokio::join!(
+            self.prepare(sandbox, &inputs, (&layers, &mounted), &first, kept),
+            guards.attach(sandbox)
+        );
         let (mut spec, _) = (spec?, attached.map_err(StartError::Here)?);
         guards.networks.connect(sandbox).await.map_err(StartError::Here)?;
         if let Some(network) = spec.network.clone().filter(|_| sandbox.saves_memory())
@@ -155,10 +174,16 @@ impl Containers {
         inputs: &Inputs,
         (layers, mounted): (&Arc<Layers>, &[Layers]),
         first: &Instructions,
+        kept: Option<&Arc<StoredLayer>>,
     ) -> Result<ShimSpec, StartError> {
         let (guards, id, image) = (&self.shims.guards, &sandbox.sandbox_id, &inputs.image);
         let (dir, work, network) = (guards.dir(id), self.shims.work(id), guards.networks.planned(sandbox));
-        let (overlay, supervisor) = self.create_directories(sandbox, inputs, layers, first).await?;
+        let (overlay, supervisor) =
+            self.create_directories(sandbox, inputs, layers, first, kept.cloned()).await?;
+        let unpacked = match kept {
+            Some(layer) => layer.container.unpacked_layers.len().min(overlay.lower.len() - 1),
+            None => Box::pin(self.unpack_commits(sandbox, image, &overlay)).await?,
+        };
         home::fill(sandbox, inputs, &overlay.lower, self.ids).await;
         let ids = self.ids.of(sandbox);
         let files = init_layer::Layers {
@@ -187,7 +212,11 @@ impl Containers {
         let mut container = ContainerSpec {
             other_groups: runc_group.map(|own| cgroup::in_every_hierarchy(&own.join(id))).unwrap_or_default(),
             program,
-            overlay: Overlay { one_device: sandbox.saves_memory(), ..overlay },
+            overlay: Overlay {
+                one_device: sandbox.saves_memory(),
+                redirects: !overlay.rootless && !sandbox.build,
+                ..overlay
+            },
             layers_lock: layers.lock_path.clone(),
             disk: inputs.disk.as_ref().map(|disk| disk.dir().to_owned()),
             sysfs: (is_shifted && network.namespace.is_some() && !sandbox.nesting())
@@ -200,6 +229,12 @@ impl Containers {
             },
             nesting: None,
             image: image.name.to_string(),
+            pinned_image: if sandbox.build {
+                String::new()
+            } else {
+                image.name.pinned(&image.digest).to_string()
+            },
+            unpacked_layers: Vec::new(),
             image_mounts: Vec::new(),
             host_dirs: Vec::new(),
             restore: None,
@@ -249,6 +284,7 @@ impl Containers {
         })
         .await?;
 
+        container.unpacked_layers = container.overlay.lower.drain(..unpacked).collect();
         let marks = [(ID_VARIABLE, id.clone()), (GENERATION_VARIABLE, sandbox.generation.to_string())];
         Ok(ShimSpec {
             version: VERSION,
@@ -279,6 +315,7 @@ impl Containers {
         inputs: &Inputs,
         layers: &Arc<Layers>,
         first: &Instructions,
+        kept: Option<Arc<StoredLayer>>,
     ) -> Result<(Overlay, String), FileFault> {
         let id = &sandbox.sandbox_id;
         let ids = self.ids.of(sandbox);
@@ -291,6 +328,9 @@ impl Containers {
             // Followers can then wait for output.
             let created = fs::File::options().append(true).create(true).mode(0o600).open(&log);
             created.map_err(FileFault::of("create", &log))?;
+            if let Some(kept) = kept {
+                return Ok((layer::reopen(&kept, &layers, ids)?, copies.current()?));
+            }
             let overlay = on_disk.map_or_else(|| layers.scratch_overlay(&work), Ok);
             let overlay =
                 overlay.and_then(|overlay| layers.inherit_root(&overlay.upper, ids).map(|()| overlay));

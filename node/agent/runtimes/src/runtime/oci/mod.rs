@@ -3,6 +3,7 @@
 //! ```text
 //! DATA/sandboxes/<sandbox_id>/   the OCI bundle: config.json, first.json, and the OCI runtime's state/
 //! DATA/work/<sandbox_id>/        the writable layer
+//! DATA/layers/                   the writable layers that outlast their generation
 //! DATA/images/                   the image store
 //! DATA/builds/                   the step cache of builds
 //! DATA/supervisors/              the copies of this program that containers run
@@ -19,6 +20,7 @@ mod freezer_lock;
 mod host;
 mod host_mounts;
 mod image_mounts;
+mod layer;
 mod memory;
 mod nested_data;
 mod nesting;

@@ -56,6 +56,7 @@ pub struct Channel {
 
 /// What checks a supervisor's reports from outside.
 #[derive(Debug, Serialize, Deserialize)]
+#[allow(clippy::unsafe_derive_deserialize, reason = "the unsafe code is that of `pin!`")]
 pub struct Checks {
     liveness: Liveness,
     oom_kills: OomKills,

@@ -3,6 +3,7 @@
 use sandkeeper_agent_shim::{SandboxDir, ShimProcess};
 use sandkeeper_proto::v1::exec_output::Output;
 use sandkeeper_proto::v1::exec_task::Task as Wanted;
+use tokio::time::timeout;
 
 use super::*;
 

@@ -48,8 +48,8 @@ impl Api {
             state.agents().map(|agent| &agent.spec.agent_id).filter(|agent| speaks_for(certificate, agent));
         let agent = builds
             .chain(jobs)
-            .chain(commit::in_progress(&state, own, namespace))
             .filter_map(Sandbox::holder)
+            .chain(commit::in_progress(&state, own, namespace))
             .find(|agent| speaks_for(certificate, agent))
             .cloned();
         let denied =

@@ -1,10 +1,12 @@
 //! Finds the blobs of an image from its manifest or index.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use sandkeeper_async::try_blocking;
-use sandkeeper_statemachine::{BlobDigest, ImageContent, Label, MAX_BLOBS, Rejection, State};
+use sandkeeper_statemachine::{
+    BlobDigest, ClusterImage, ImageContent, Label, MAX_BASES, MAX_BLOBS, Rejection, State,
+};
 use serde::Deserialize;
 use tonic::Status;
 
@@ -54,6 +56,17 @@ fn unusable(why: impl Into<String>) -> Status {
     rejected(Rejection::invalid("digest", why))
 }
 
+/// The blobs of a base, with their sizes.
+pub(super) fn blobs_of(state: &State, base: &ClusterImage) -> BTreeMap<BlobDigest, u64> {
+    // The commit itself is one more link in the chain.
+    let images =
+        state.cluster_image(base).into_iter().flat_map(|image| state.with_bases(image).take(MAX_BASES - 1));
+    let blobs = images.flat_map(|image| {
+        image.content.blobs.iter().filter_map(move |digest| state.blob(image.namespace, *digest))
+    });
+    blobs.map(|blob| (blob.digest, blob.size_bytes)).collect()
+}
+
 impl Api {
     /// Checks that the namespace has the image with this digest. An index may lack the manifests of some platforms.
     pub(super) async fn image_content(
@@ -62,6 +75,23 @@ impl Api {
         namespace: &Label,
         digest: BlobDigest,
     ) -> Result<Arc<ImageContent>, Status> {
+        let known = state.cluster_image(&ClusterImage { namespace: namespace.clone(), digest });
+        let base = known.and_then(|image| image.content.base.as_deref().cloned());
+        self.image_content_on(state, namespace, digest, base).await
+    }
+
+    /// The same for an image whose layers may be those of a `base` in another namespace.
+    pub(super) async fn image_content_on(
+        &self,
+        state: &State,
+        namespace: &Label,
+        digest: BlobDigest,
+        base: Option<ClusterImage>,
+    ) -> Result<Arc<ImageContent>, Status> {
+        let shared = base.as_ref().map(|base| blobs_of(state, base)).unwrap_or_default();
+        let is_shared = |layer: &&Descriptor| {
+            layer.digest.parse().is_ok_and(|digest: BlobDigest| shared.get(&digest) == Some(&layer.size))
+        };
         let _permit = self.begin_transfer(namespace).await?;
         // The inner error is the digest of a missing blob.
         let find = |descriptor: &Descriptor| {
@@ -101,7 +131,10 @@ impl Api {
                     Err(child) => missing = missing.or(Some(child)),
                 }
             }
-            let own = document.config.iter().chain(document.layers.iter().flatten());
+            let own = document
+                .config
+                .iter()
+                .chain(document.layers.iter().flatten().filter(|layer| !is_shared(layer)));
             match own.map(find).collect::<Result<Result<Vec<_>, _>, _>>()? {
                 Ok(own) => {
                     is_runnable |= !own.is_empty();
@@ -117,6 +150,7 @@ impl Api {
             (Some(media_type), _) => Ok(Arc::new(ImageContent {
                 digest,
                 media_type: media_type.into(),
+                base: base.map(Box::new),
                 blobs: Vec::from_iter(blobs),
             })),
             (None, Some(blob)) => Err(rejected(Rejection::BlobNotFound(blob))),

@@ -81,6 +81,8 @@ pub(super) fn what(
             job_needs: None,
             cluster_image: None,
             kept_files: None,
+            layer: None,
+            lost_files: None,
             build: None,
             lifetime_end: None,
             run_limit: None,

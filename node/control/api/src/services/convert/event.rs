@@ -136,9 +136,10 @@ pub(crate) fn event_type(kind: &EventKind) -> v1::EventType {
         EventKind::SandboxRunning { .. } => v1::EventType::SandboxRunning,
         EventKind::SandboxFailed { .. } => v1::EventType::SandboxFailed,
         EventKind::SandboxLost => v1::EventType::SandboxLost,
-        EventKind::SandboxUpdated(_) | EventKind::SandboxQueued { .. } | EventKind::SandboxFilesKept(_) => {
-            v1::EventType::SandboxUpdated
-        }
+        EventKind::SandboxUpdated(_)
+        | EventKind::SandboxQueued { .. }
+        | EventKind::SandboxFilesKept(_)
+        | EventKind::SandboxLayerChanged { .. } => v1::EventType::SandboxUpdated,
         EventKind::SandboxReset => v1::EventType::SandboxReset,
         EventKind::SandboxTerminating { .. } => v1::EventType::SandboxTerminating,
         EventKind::AllocationReleased { .. } => v1::EventType::AllocationReleased,
@@ -304,6 +305,12 @@ pub(crate) fn event(revision: Revision, time: Timestamp, event: &Event) -> v1::E
                 wire.changed = vec!["has_kept_files".to_owned()];
                 wire.sandbox = Some(v1::Sandbox { has_kept_files: image.is_some(), ..Default::default() });
             }
+            // If a sandbox has nothing left, another event follows that says so.
+            EventKind::SandboxLayerChanged { layer: Some(_), .. } => {
+                wire.changed = vec!["has_kept_files".to_owned()];
+                wire.sandbox = Some(v1::Sandbox { has_kept_files: true, ..Default::default() });
+            }
+            EventKind::SandboxLayerChanged { layer: None, .. } => wire.sandbox = Some(v1::Sandbox::default()),
             EventKind::SandboxUpdated(update) => {
                 let (changed, values) = sandbox::updated(update);
                 wire.changed = changed;

@@ -59,7 +59,8 @@ pub(crate) fn exec_task(wire: Option<v1::ExecTask>) -> Result<v1::ExecTask, Reje
         | Task::Stats(_)
         | Task::BuildLog(_)
         | Task::EgressLog(_)
-        | Task::Commit(_) => {}
+        | Task::Commit(_)
+        | Task::CommitLayer(_) => {}
     })?;
     Ok(v1::ExecTask::from(task))
 }

@@ -148,7 +148,12 @@ pub fn agents<'a>(
         let id = &record.spec.agent_id;
         let drain = state.drain(id).map(drain_of);
         let is_paused = record.lost_since.is_some() && paused.contains(id);
-        v1::Agent { drain, ..agent(record, state.disk_of(record), session(id).as_deref(), is_paused) }
+        let pinned_layers = state.uncopied_layers_on(id).count() as u64;
+        v1::Agent {
+            drain,
+            pinned_layers,
+            ..agent(record, state.disk_of(record), session(id).as_deref(), is_paused)
+        }
     };
     agents.into_iter().map(encode)
 }
@@ -210,6 +215,7 @@ fn agent(agent: &Agent, disk: DiskCapacity, session: Option<&Session>, recovery_
         lost_since: agent.lost_since.map_or(0, |time| time.0),
         recovery_paused,
         drain: None,
+        pinned_layers: 0,
         networks: spec
             .networks
             .iter()

@@ -29,6 +29,7 @@ pub(super) fn of_create(fields: &mut Fields, wire: &v1::CreateSandboxRequest) ->
     options.show_limits = newer.filter(|wire| wire.show_limits).map(drop);
     options.save_memory = newer.filter(|wire| wire.save_memory).map(drop);
     options.no_activity = newer.filter(|wire| wire.no_activity).map(drop);
+    options.keep_files = newer.filter(|wire| wire.keep_files).map(drop);
     options.idle_cpu_millis = newer.map(|wire| wire.idle_cpu_millis).filter(|millis| *millis > 0);
     if let Some(wire) = newer {
         options.image_mounts = mounts(fields, "options.mount_images", &wire.mount_images, ImageMount::parse);
@@ -66,6 +67,7 @@ pub(super) fn expiry_policy(
         mount_images: _,
         no_activity: _,
         mount_hosts: _,
+        keep_files: _,
     } = *wire;
     let action = match fields.enum_value("options.on_expiry", on_expiry)? {
         v1::ExpiryAction::Suspend => IdleAction::Suspend,

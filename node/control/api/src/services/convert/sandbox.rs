@@ -56,6 +56,7 @@ fn cause(sandbox: &Sandbox) -> v1::SandboxCause {
         _ if cause.save == SaveState::Failed => v1::SandboxCause::SaveFailed,
         CauseKind::Idle => v1::SandboxCause::Idle,
         CauseKind::Fork | CauseKind::KeepingFiles | CauseKind::Drain => v1::SandboxCause::Copying,
+        CauseKind::Interrupted => v1::SandboxCause::Interrupted,
         CauseKind::Expired => v1::SandboxCause::Expired,
         CauseKind::Evicted => v1::SandboxCause::Evicted,
         CauseKind::OutOfMemory => v1::SandboxCause::OutOfMemory,
@@ -198,6 +199,7 @@ pub(super) fn updated(update: &SandboxUpdate) -> (Vec<String>, v1::Sandbox) {
         egress: rules,
         resources: size,
         image,
+        keep_files,
         labels,
         failure_policy,
         recovery_timeout_seconds,
@@ -213,6 +215,8 @@ pub(super) fn updated(update: &SandboxUpdate) -> (Vec<String>, v1::Sandbox) {
         options.on_expiry = *policy;
         changed.push("on_expiry".to_owned());
     }
+    options.keep_files = *keep_files;
+    changed.extend(keep_files.map(|()| "keep_files".to_owned()));
     if let Some(rules) = rules {
         options.change_egress(rules);
         changed.extend(rules.allow.as_ref().map(|_| "egress".to_owned()));

@@ -30,7 +30,7 @@ pub(crate) fn update(
     let mut update = SandboxUpdate::default();
     let paths = wire.update_mask.unwrap_or_default().paths;
     let known = "ttl, expire_time, labels, failure_policy, recovery_timeout_seconds, envs, secret_envs, on_expiry, egress, \
-                 egress_deny, egress_headers, resources, image";
+                 egress_deny, egress_headers, resources, image, keep_files";
     fields.require(
         !paths.is_empty(),
         "update_mask",
@@ -71,6 +71,14 @@ pub(crate) fn update(
             }
             "image" => {
                 update.image = Some(Box::new(ImageChange::new(wire.image.clone(), wire.discard_files)))
+            }
+            "keep_files" => {
+                fields.require(
+                    new_options.keep_files,
+                    "options.keep_files",
+                    "cannot be removed; reset the sandbox to erase its files",
+                );
+                update.keep_files = Some(());
             }
             "failure_policy" => {
                 update.failure_policy = Some(failure_policy(&mut fields, wire.failure_policy));

@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use sandkeeper_control_consensus::replica::View;
 use sandkeeper_statemachine::{
     AgentStatus, CauseKind, Command, ForkMemory, Outcome, Phase, Request, RequestKey, Sandbox, SandboxId,
     SandboxRef, StartMode, State, Target,
@@ -25,7 +26,7 @@ impl Api {
         from_last_checkpoint: bool,
         call: Call,
     ) -> Result<Outcome, Status> {
-        let state = self.read(None, call.deadline).await?.state;
+        let mut state = self.read(None, call.deadline).await?.state;
         let source = match &request.command {
             // A later expiry would change the revision that the caller expects.
             Command::ForkSandbox { target, .. } if target.expected_revision.is_none() => {
@@ -33,6 +34,17 @@ impl Api {
             }
             _ => None,
         };
+        // A container that is stopping may still write to its layer.
+        if let Some(source) = source.as_ref().filter(|source| is_leaving_layer(source)) {
+            let has_left =
+                |view: &View| (!view.state.sandbox(&source.id).is_some_and(is_leaving_layer)).then_some(());
+            drop(state);
+            self.parts()
+                .waiters
+                .until(&source.id, self.parts().raft.replica(), call.deadline, has_left)
+                .await;
+            state = self.read(None, call.deadline).await?.state;
+        }
         let forking = Box::pin(self.copy_source(state, request, from_last_checkpoint, call.clone()));
         match source {
             Some(source) => self.before_expiry(&source, &call, forking).await.0,
@@ -61,7 +73,15 @@ impl Api {
         let needs_commit = |source: &&Sandbox| {
             fork.copies_root(&source.spec.template) || (!from_last_checkpoint && state.needs_commit(source))
         };
-        let to_commit = started.filter(needs_commit).cloned();
+        let at_rest = source.filter(|source| {
+            let spec = &source.spec.template;
+            let has_new_files = spec.layer.as_ref().is_none_or(|layer| !layer.is_copied)
+                && source.readable_layer().is_some()
+                && source.status.held.is_empty()
+                && state.can_keep_layer(source);
+            has_new_files && (!from_last_checkpoint || (fork.copies_root(spec) && spec.kept_files.is_none()))
+        });
+        let to_commit = started.filter(needs_commit).or(at_rest).cloned();
         let uploading =
             source.filter(|source| is_uploading_root(&state, source)).map(|source| source.id.clone());
         let wants_memory = !from_last_checkpoint && fork.files_only.is_none();
@@ -76,7 +96,7 @@ impl Api {
         drop(state);
         if let Some(source) = to_commit.filter(|_| !is_retry) {
             self.try_copy(&request, &call).await?;
-            let image = Box::pin(self.commit(&source, &call)).await?;
+            let image = Box::pin(self.commit(&source, &call)).await?.into_image(&source)?;
             if let Command::ForkSandbox { fork, .. } = &mut request.command {
                 fork.image = Some(image);
             }
@@ -166,6 +186,13 @@ impl Api {
             tracing::warn!(id = %source.id, error = status.message(), "cannot resume the source of a copy");
         }
     }
+}
+
+/// Whether a generation is ending whose layer is to be kept.
+fn is_leaving_layer(source: &Sandbox) -> bool {
+    matches!(source.status.phase, Phase::Stopping | Phase::Pending)
+        && !source.status.held.is_empty()
+        && source.spec.template.pinned_to().is_some()
 }
 
 /// Whether a live agent is uploading the root file system of a container that no longer runs.

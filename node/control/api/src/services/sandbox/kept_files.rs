@@ -1,27 +1,23 @@
-//! Commits frozen containers whose files are to be kept, for a stop or a drain.
+//! Commits a container whose files are to be kept, and records the image.
 
 use std::time::Duration;
 
-use futures::{StreamExt as _, stream};
-use sandkeeper_control_consensus::raft::while_leading;
 use sandkeeper_statemachine::{
-    Actor, CauseKind, Command, Outcome, Phase, Rejection, Request, Sandbox, SandboxRef, Target,
+    Actor, CauseKind, Command, Outcome, Phase, Rejection, Report, ReportedState, Request, Sandbox,
+    SandboxRef, Target,
 };
 use sandkeeper_telemetry::trace::in_current_trace;
 use tokio::time::{Instant, sleep};
 use tonic::{Code, Status};
 
 use crate::services::Api;
-use crate::services::call::{Call, DEFAULT_CHECKPOINT_DEADLINE, DEFAULT_DEADLINE};
+use crate::services::call::{Call, DEFAULT_DEADLINE};
+use crate::services::catalog::commit::Committed;
 use crate::services::status::{Problem, fault, rejected};
 
 /// How long an agent gets to confirm the freeze. It gives up by itself after 10 s.
 const FREEZE_TIMEOUT: Duration = Duration::from_secs(15);
 const FREEZE_CHECK_INTERVAL: Duration = Duration::from_millis(100);
-/// How often the leader looks for containers that a drain waits for, and its pause after a failure.
-const DRAIN_INTERVAL: Duration = Duration::from_secs(1);
-const DRAIN_RETRY: Duration = Duration::from_secs(30);
-const CONCURRENT_DRAIN_COMMITS: usize = 4;
 
 impl Api {
     /// Completes a [`Command::StopKeepingFiles`]. A container that this has frozen continues if its commit fails.
@@ -74,12 +70,14 @@ impl Api {
         self.submit(request.clone(), call.deadline).await
     }
 
-    /// Commits a container that is to be frozen, and records the image unless its record has changed meanwhile.
-    async fn keep_files(&self, sandbox: &Sandbox, call: &Call) -> Result<(), Status> {
+    /// Commits a container, and records the image unless the sandbox's record has changed meanwhile.
+    pub(super) async fn keep_files(&self, sandbox: &Sandbox, call: &Call) -> Result<(), Status> {
         let revision = sandbox.status.revision;
         // Otherwise the agent would thaw it after the commit.
         let frozen_by = call.deadline.min(Instant::now() + FREEZE_TIMEOUT);
-        while self.confirm_terms(&sandbox.id, revision, call.deadline).await.is_some() {
+        while sandbox.status.is_suspended()
+            && self.confirm_terms(&sandbox.id, revision, call.deadline).await.is_some()
+        {
             if Instant::now() >= frozen_by {
                 return Err(Problem::new(
                     Code::Aborted,
@@ -90,38 +88,34 @@ impl Api {
             }
             sleep(FREEZE_CHECK_INTERVAL).await;
         }
-        let (image, revision) = self.before_expiry(sandbox, call, Box::pin(self.commit(sandbox, call))).await;
-        let image = image?;
+        let commit = Box::pin(self.commit(sandbox, call));
+        // The leader repeats a copy that fails, which would postpone the expiry for ever.
+        let (image, revision) = if call.actor == Actor::Leader {
+            (commit.await, revision)
+        } else {
+            self.before_expiry(sandbox, call, commit).await
+        };
+        let image = match image? {
+            Committed::Lost(reason) if sandbox.has_uncopied_layer() => {
+                return self.report_loss(sandbox, reason, call).await;
+            }
+            committed => committed.into_image(sandbox)?,
+        };
         let by_id = SandboxRef::Id { namespace: sandbox.spec.name.namespace.clone(), id: sandbox.id.clone() };
         let target = Target { sandbox: by_id, expected_revision: Some(revision) };
         self.order(Command::KeepFiles { target, image }, call).await.map(drop)
     }
 
-    /// Commits the frozen containers of draining agents in each term in which this node leads, until it stops.
-    pub(in crate::services) async fn commit_for_drains(self) {
-        let parts = self.parts();
-        let reconcile = |_| async {
-            loop {
-                let waiting: Vec<_> =
-                    parts.raft.replica().look(|view| view.state.commits_for_drains().cloned().collect());
-                let commits = stream::iter(waiting).map(|sandbox| Box::pin(self.commit_for_drain(sandbox)));
-                let results: Vec<_> = commits.buffer_unordered(CONCURRENT_DRAIN_COMMITS).collect().await;
-                sleep(if results.iter().all(Result::is_ok) { DRAIN_INTERVAL } else { DRAIN_RETRY }).await;
-            }
-        };
-        while_leading(parts.raft.leadership(), &parts.stop, reconcile).await;
-    }
-
-    async fn commit_for_drain(&self, sandbox: Sandbox) -> Result<(), Status> {
-        let deadline = Instant::now() + DEFAULT_CHECKPOINT_DEADLINE;
-        let call = Call { deadline, actor: Actor::Leader, forwarded: false, forwarded_for_user: false };
-        // It may have waited for its turn.
-        if self.parts().raft.replica().look(|view| view.state.sandbox(&sandbox.id) != Some(&sandbox)) {
-            return Ok(());
-        }
-        self.keep_files(&sandbox, &call).await.inspect_err(|status| {
-            tracing::warn!(id = %sandbox.id, error = status.message(), "a drain waits, because a suspended sandbox's files cannot be kept");
-        })
+    /// Passes on that an agent no longer has a sandbox's layer.
+    async fn report_loss(&self, sandbox: &Sandbox, reason: String, call: &Call) -> Result<(), Status> {
+        let Some((agent, generation)) = sandbox.readable_layer() else { return Ok(()) };
+        let incarnation =
+            self.parts().raft.replica().look(|view| Some(view.state.agent(agent)?.spec.incarnation));
+        let Some(incarnation) = incarnation else { return Ok(()) };
+        let state = ReportedState::LayerLost { reason };
+        let report =
+            Report { agent: agent.clone(), incarnation, sandbox_id: sandbox.id.clone(), generation, state };
+        self.order(Command::Report(report), call).await.map(drop)
     }
 }
 

@@ -8,6 +8,7 @@ pub(super) mod explain;
 pub(super) mod fork;
 mod image;
 mod kept_files;
+mod layer_copies;
 pub(super) mod list;
 pub(super) mod pages;
 mod resize;

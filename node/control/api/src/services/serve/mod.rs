@@ -109,7 +109,7 @@ pub async fn serve_with_runtime<A: AgentService>(
     tasks.spawn(fatal.essential("the health report", report_health(api.clone(), reporter, stop.clone())));
     tasks.spawn(fatal.essential("the API's cleanup", api.clone().sweep()));
     tasks.spawn(fatal.essential("the job runner", api.clone().run_jobs()));
-    tasks.spawn(fatal.essential("the commits of drains", api.clone().commit_for_drains()));
+    tasks.spawn(fatal.essential("the copies of layers", api.clone().copy_layers()));
     let reflection = || {
         Builder::configure()
             .register_file_descriptor_set(public_descriptors())

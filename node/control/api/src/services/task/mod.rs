@@ -109,7 +109,11 @@ impl Api {
         audit::note(|subject| subject.task(sandbox.as_ref(), &task));
         sandbox.confine(&call.scope())?;
         let (enters, reads_egress_log) = (enters(&task), matches!(task, Task::EgressLog(_)));
-        let is_commit = matches!(task, Task::Commit(_));
+        let is_commit = matches!(task, Task::Commit(_) | Task::CommitLayer(_));
+        let reads_layer = match &task {
+            Task::CommitLayer(commit) => commit.layer_generation > 0,
+            task => matches!(task, Task::ReadFiles(_)),
+        };
         // Only `RunTask` closes it when the egress rules change.
         if matches!(task, Task::Socket(_)) && owner.is_none() {
             return Err(rejected(invalid("start.task.socket", "is supported only by RunTask")));
@@ -119,9 +123,17 @@ impl Api {
         let attempt = move || async move {
             let mut repeats = if call.forwarded || !enters { 0 } else { WAKE_REPEATS };
             loop {
-                let (state, sandbox) = Box::pin(self.started(wanted, call, enters)).await?;
+                let (state, sandbox) = if reads_layer && is_commit {
+                    // A PENDING sandbox may be waiting for this copy.
+                    let state = self.read(None, call.deadline).await?.state;
+                    let sandbox = call.scope().find(&state, wanted).map_err(rejected)?.clone();
+                    (state, sandbox)
+                } else {
+                    Box::pin(self.started(wanted, call, enters)).await?
+                };
                 let agent = match (sandbox.status.phase, &sandbox.status.agent) {
                     (Phase::Failed, Some(agent)) if reads_egress_log => agent,
+                    _ if let Some(agent) = agent_of_layer(&state, &sandbox).filter(|_| reads_layer) => agent,
                     _ => agent_of_running(&sandbox, enters)?,
                 };
                 if enters || is_commit {
@@ -249,12 +261,21 @@ impl Api {
 
 /// The agent serves the other tasks itself.
 fn enters(task: &Task) -> bool {
-    !matches!(task, Task::Stats(_) | Task::BuildLog(_) | Task::EgressLog(_) | Task::Commit(_))
+    !matches!(
+        task,
+        Task::Stats(_) | Task::BuildLog(_) | Task::EgressLog(_) | Task::Commit(_) | Task::CommitLayer(_)
+    )
 }
 
 fn check_entry(call: &Call, state: &State, sandbox: &Sandbox) -> Result<(), Status> {
     let allowed = call.actor.principal().map_or(Ok(()), |principal| state.may_enter(principal, sandbox));
     allowed.and_then(|()| check_not_warm(sandbox)).map_err(rejected)
+}
+
+/// The agent that can read the files of a container that does not run.
+fn agent_of_layer<'a>(state: &State, sandbox: &'a Sandbox) -> Option<&'a AgentId> {
+    let (agent, _) = sandbox.readable_layer()?;
+    (sandbox.status.held.is_empty() && state.can_keep_layer(sandbox)).then_some(agent)
 }
 
 /// The agent of a running sandbox. A task that does not enter the sandbox also works while it is suspended.
@@ -279,8 +300,13 @@ fn agent_of_running(sandbox: &Sandbox, enters: bool) -> Result<&AgentId, Status>
         Phase::Running => "resume it first (`sandkeeper resume`)",
         Phase::Pending | Phase::Allocated => "wait until it runs (`sandkeeper wait`)",
         Phase::Stopping | Phase::Stopped => "start it first (`sandkeeper start`)",
-        Phase::Failed if sandbox.spec.template.kept_files.is_some() => {
+        Phase::Failed
+            if sandbox.spec.template.kept_files.is_some() || sandbox.spec.template.layer.is_some() =>
+        {
             "`sandkeeper explain` shows why; `sandkeeper start` restarts it with its kept files"
+        }
+        Phase::Failed if sandbox.readable_layer().is_some() => {
+            "`sandkeeper explain` shows why, and how to restart it with or without its files"
         }
         Phase::Failed if sandbox.spec.template.volumes.is_some() => {
             "`sandkeeper explain` shows why; `sandkeeper start` restarts it with the files on its volumes"

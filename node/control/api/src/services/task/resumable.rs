@@ -17,7 +17,7 @@ use sandkeeper_proto::v1::{self, TaskClose, TunnelFailureKind};
 use sandkeeper_statemachine::{Label, Sandbox};
 use sandkeeper_transport::ConnectionInfo;
 use tokio::sync::mpsc;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 use tonic::{Code, Request, Response, Status, Streaming};
 use tonic_types::{ErrorDetails, StatusExt};
 

@@ -79,7 +79,8 @@ impl Worker {
             || template.options.as_ref().and_then(|_| capabilities.missing_for_options(&template.shape()));
         let vms = template.has_vm_volumes().then_some(Capabilities::VIRTUAL_MACHINES);
         let machine = state.saved_memory(sandbox).map(|memory| memory.machine.as_str());
-        let mut needed = [secrets, vms, machine].into_iter().flatten();
+        let layer = template.layer.as_ref().map(|_| Capabilities::KEEP_LAYERS);
+        let mut needed = [secrets, vms, machine, layer].into_iter().flatten();
         needed
             .find(|feature| !capabilities.features.contains(*feature))
             .or_else(of_options)

@@ -158,7 +158,13 @@ impl Worker {
 
     /// Sends a command. Returns `None` if the outbox is full or the session has ended.
     pub(super) fn send(&mut self, body: Body) -> Option<u64> {
+        self.named_layer |= match &body {
+            Body::Create(create) => create.layer_generation > 0,
+            Body::Terminate(terminate) => terminate.layer_generation > 0,
+            _ => false,
+        };
         let call = match &body {
+            Body::LayerPlan(_) => "layer_plan",
             Body::Create(_) => "create",
             Body::Terminate(_) => "terminate",
             Body::Update(_) => "update",

@@ -133,6 +133,7 @@ impl<'a> BuildHost<'a> {
             volatile: true,
             rootless: self.is_rootless(),
             no_redirects: true,
+            redirects: false,
             one_device: false,
         }
     }

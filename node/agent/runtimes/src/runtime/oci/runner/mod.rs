@@ -106,7 +106,7 @@ impl Containers {
             user.clone_into(&mut ids);
             envs.remove("HOME");
         }
-        let user = User::of_image(&ids, &container.overlay.lower).map_err(io::Error::other)?;
+        let user = User::of_image(&ids, &container.image_layers()).map_err(io::Error::other)?;
         self.check_mapped(&user).map_err(|error| io::Error::other(CreateError::from(error)))?;
         let home = envs.entry("HOME".to_owned()).or_insert(user.home).clone();
         envs.entry("ONLINE_JUDGE".to_owned()).or_insert_with(|| "1".to_owned());
@@ -141,7 +141,7 @@ impl Containers {
         let copy = self.supervisors.path(&copy);
         let mut shared = setup.envs.clone();
         shared.retain(|name, _| name != "HOSTNAME" && !name.starts_with("SANDKEEPER_"));
-        let root = (&container.overlay.lower, &spec.sandbox.command, &spec.sandbox.args);
+        let root = (container.image_layers(), &spec.sandbox.command, &spec.sandbox.args);
         let environment = serde_json::to_vec(&(root, &setup.user, &setup.working_dir, shared))?;
         Ok(RunnersSpec { copy, setup, groups: spec.groups, bound, environment })
     }
