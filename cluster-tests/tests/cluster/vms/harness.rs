@@ -16,7 +16,7 @@ pub const VM: &str = "--image sandkeeper.test/busybox:latest --memory 256MiB";
 pub struct VmCluster {
     cluster: Cluster,
     /// One for each agent.
-    _containerds: Vec<Containerd>,
+    pub containerds: Vec<Containerd>,
 }
 
 /// One control node, `agents` agents and a volume store. Volumes are sparse, so their capacity takes no disk space.
@@ -55,7 +55,7 @@ impl VmCluster {
         for (agent, containerd) in cluster.agents.iter_mut().zip(&containerds) {
             agent.flags.extend(runtime_flags(containerd));
         }
-        Self { cluster, _containerds: containerds }
+        Self { cluster, containerds }
     }
 }
 

@@ -3,6 +3,7 @@
 mod counter;
 mod crashes;
 mod dev;
+mod disks;
 mod e2b;
 mod engines;
 mod full_disks;

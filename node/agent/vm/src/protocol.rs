@@ -113,11 +113,14 @@ pub struct Failure {
     pub reason: String,
     /// The workload's program does not exist.
     pub program_not_found: bool,
+    /// The image that the root's disk was first started on, if that is not [`Spec::disk_image`].
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub needed_image: Option<String>,
 }
 
 impl From<io::Error> for Failure {
     fn from(error: io::Error) -> Self {
-        Self { reason: error.to_string(), program_not_found: false }
+        Self { reason: error.to_string(), ..Self::default() }
     }
 }
 
@@ -145,6 +148,9 @@ pub struct Spec {
     pub allow_setuid: bool,
     /// Mounts storage for container engines even if none is installed. Only a boot reads it, so it needs no [`VERSION`].
     pub nesting: bool,
+    /// The image's name with its digest, if the root's disk outlasts this boot. Only a boot reads it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub disk_image: Option<String>,
     /// Makes the workload process 1 of the sandbox.
     pub no_init: bool,
     /// The signal that the workload gets instead of SIGTERM.

@@ -12,6 +12,7 @@
 
 mod cgroup;
 mod devices;
+mod disk_image;
 mod identity;
 mod init;
 mod modules;

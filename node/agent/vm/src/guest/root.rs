@@ -13,9 +13,9 @@ use sandkeeper_supervisor::disk_reserve::DiskReserve;
 use sandkeeper_supervisor::home_owner::{self, Owner};
 use sandkeeper_supervisor::{Tmpfs, User, home, layers, passwd, profile};
 
-use super::{devices, identity, modules};
+use super::{devices, disk_image, identity, modules};
 use crate::context::Context;
-use crate::protocol::{IMAGE_DISK, ROOT_DISK, Spec, Volume};
+use crate::protocol::{Failure, IMAGE_DISK, ROOT_DISK, Spec, Volume};
 
 const NONE: MsFlags = MsFlags::empty();
 const UNPRIVILEGED: MsFlags = MsFlags::MS_NOSUID.union(MsFlags::MS_NODEV);
@@ -54,7 +54,7 @@ pub(super) fn mount(
 
 /// Makes the overlay the root of this process, with the kernel's file systems. Returns the disk's reserve, which
 /// [`complete`] restores.
-pub(super) fn enter(memory_bytes: u64) -> io::Result<DiskReserve> {
+pub(super) fn enter(spec: &Spec, memory_bytes: u64) -> Result<DiskReserve, Failure> {
     std::env::set_current_dir("/run")?;
     let image =
         devices::disk(IMAGE_DISK).and_then(|disk| mount("erofs", disk, "image", MsFlags::MS_RDONLY, ""));
@@ -64,6 +64,11 @@ pub(super) fn enter(memory_bytes: u64) -> io::Result<DiskReserve> {
         create_dir(dir.as_ref())?;
     }
     let reserve = DiskReserve::release("disk/data".as_ref()).cannot("use the disk")?;
+    let pinned = spec.disk_image.as_ref().map(|image| disk_image::pin("disk/data".as_ref(), image));
+    if let Some(image) = pinned.transpose().cannot("record the image on the disk")?.flatten() {
+        let reason = format!("the disk needs image {image}, on which it was first started");
+        return Err(Failure { reason, needed_image: Some(image), ..Failure::default() });
+    }
     let modules = modules::layer().map(|layer| format!(":{}", layer.display())).unwrap_or_default();
     mount("overlay", "overlay", "root", NONE, &format!("lowerdir=image{modules},{OVERLAY}"))?;
 
@@ -72,7 +77,7 @@ pub(super) fn enter(memory_bytes: u64) -> io::Result<DiskReserve> {
     std::env::set_current_dir("root")?;
     change(".".as_ref(), "/".as_ref(), MsFlags::MS_MOVE)?;
     chroot(".").cannot("change the root")?;
-    nix::unistd::fchdir(outside)?;
+    nix::unistd::fchdir(outside).map_err(io::Error::from)?;
 
     for (kind, path, options) in KERNEL {
         mount(kind, kind, path, MsFlags::MS_NOSUID, options)?;

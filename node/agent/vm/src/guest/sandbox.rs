@@ -14,6 +14,7 @@ use nix::sched::{CloneFlags, setns, unshare};
 use nix::sys::prctl;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use nix::unistd::{dup2_stderr, dup2_stdin, dup2_stdout, setsid};
+use sandkeeper_supervisor::disk_reserve::DiskReserve;
 use sandkeeper_supervisor::{Accounts, Config, PAUSE, User};
 use tokio_util::compat::{Compat, FuturesAsyncReadCompatExt};
 
@@ -76,12 +77,22 @@ fn run(launch: &mut Option<Launch>, listener: UnixListener, output: PipeWriter) 
         config.workload = Some(spec.command);
     }
     let _ = prctl::set_name(c"sandkeeper-init");
-    sandkeeper_supervisor::serve(config, listener, || *launch = None)
-        .map_err(|error| Failure { reason: error.reason, program_not_found: error.program_not_found })
+    sandkeeper_supervisor::serve(config, listener, || *launch = None).map_err(|error| Failure {
+        reason: error.reason,
+        program_not_found: error.program_not_found,
+        needed_image: None,
+    })
 }
 
 /// Confines this process. Returns the configuration of a supervisor without a workload.
-fn prepare(spec: &Spec, output: PipeWriter) -> io::Result<Config> {
+fn prepare(spec: &Spec, output: PipeWriter) -> Result<Config, Failure> {
+    let memory_bytes = isolate(spec, output)?;
+    let reserve = root::enter(spec, memory_bytes)?;
+    Ok(configure(spec, reserve, memory_bytes)?)
+}
+
+/// Gives this process its own session, control group and mounts. Returns its memory limit.
+fn isolate(spec: &Spec, output: PipeWriter) -> io::Result<u64> {
     setsid()?;
     dup2_stdin(File::open("/dev/null")?)?;
     dup2_stdout(&output)?;
@@ -90,7 +101,11 @@ fn prepare(spec: &Spec, output: PipeWriter) -> io::Result<Config> {
     let memory_bytes = cgroup::memory_limit()?;
     cgroup::enter(spec.processes)?;
     unshare(CloneFlags::CLONE_NEWNS).cannot("create a mount namespace")?;
-    let reserve = root::enter(memory_bytes)?;
+    Ok(memory_bytes)
+}
+
+/// The part of [`prepare`] that runs in the sandbox's root.
+fn configure(spec: &Spec, reserve: DiskReserve, memory_bytes: u64) -> io::Result<Config> {
     let mut user = Accounts::load().find(&spec.user).map_err(io::Error::other)?;
     root::complete(spec, &user, reserve, memory_bytes)?;
 
@@ -134,5 +149,9 @@ fn exec(spec: &Spec, config: &Config) -> Failure {
     }
     let error =
         Command::new(program).args(arguments).env_clear().envs(&config.envs).stdin(Stdio::null()).exec();
-    Failure { reason: format!("{program}: {error}"), program_not_found: error.kind() == ErrorKind::NotFound }
+    Failure {
+        reason: format!("{program}: {error}"),
+        program_not_found: error.kind() == ErrorKind::NotFound,
+        needed_image: None,
+    }
 }

@@ -36,17 +36,43 @@ pub(super) async fn create(runtime: &QemuRuntime, order: Order) -> Result<(), Cr
     let (shims, id) = (&runtime.shims, &order.spec.sandbox_id);
     let kind = runtime.host.kind(order.spec.restore.as_ref()).map_err(CreateError::Here)?;
     let instructions = shims.guards.first_instructions(&order).await?;
-    let Err(error) = start(runtime, &order.spec, kind, instructions).await else { return Ok(()) };
-    // The record is final only once the runner is dead.
-    shims.kill(id).await?;
-    let record = vm_record(shims.guards.dir(id)).await?;
-    shims.undo_start(id).await?;
+    let mut pinned = None;
+    let (error, record) = loop {
+        let started =
+            Box::pin(start(runtime, &order.spec, kind, instructions.clone(), pinned.as_deref())).await;
+        let Err(failure) = started else { return Ok(()) };
+        // The record is final only once the runner is dead.
+        shims.kill(id).await?;
+        let record = vm_record(shims.guards.dir(id)).await?;
+        shims.undo_start(id).await?;
+        match failure {
+            // Only the guest can read which image its disk belongs to.
+            BootFailure::NeedsImage(image) if pinned.is_none() => pinned = Some(image),
+            BootFailure::NeedsImage(image) => {
+                break (CreateError::Start(format!("the disk needs image {image}")), record);
+            }
+            BootFailure::Other(error) => break (error, record),
+        }
+    };
     Err(match error {
         error if record.memory_consumed => CreateError::MemoryConsumed(error.to_string()),
         // The guest may have changed its volumes.
         CreateError::Here(reason) if record.started => CreateError::Start(reason),
         error => error,
     })
+}
+
+/// Why one boot has failed.
+enum BootFailure {
+    /// The disk belongs to this other image.
+    NeedsImage(String),
+    Other(CreateError),
+}
+
+impl<E: Into<CreateError>> From<E> for BootFailure {
+    fn from(error: E) -> Self {
+        Self::Other(error.into())
+    }
 }
 
 fn host_fault(fault: &FileFault) -> CreateError {
@@ -57,12 +83,14 @@ fn cancelled(step: &str) -> CreateError {
     CreateError::Start(format!("the start was cancelled while {step}"))
 }
 
+/// `pinned` replaces the sandbox's image.
 async fn start(
     runtime: &QemuRuntime,
     sandbox: &Arc<SandboxSpec>,
     kind: &host::Kind,
     first: Instructions,
-) -> Result<(), CreateError> {
+    pinned: Option<&str>,
+) -> Result<(), BootFailure> {
     let (shims, id) = (&runtime.shims, &sandbox.sandbox_id);
     let (dir, work, instructions) = (shims.guards.dir(id), shims.work(id), first.clone());
     let prepared =
@@ -75,7 +103,7 @@ async fn start(
         shims.guards.networks.connect(sandbox).await?;
         Ok::<_, String>((attached.namespace, shims.guards.networks.add_tap(sandbox, uid).await?))
     };
-    let (inputs, network) = tokio::join!(Box::pin(obtain(runtime, sandbox)), network);
+    let (inputs, network) = tokio::join!(Box::pin(obtain(runtime, sandbox, pinned)), network);
     let Inputs { image, volumes, files, manifest } = inputs?;
     let (namespace, network) = network.map_err(CreateError::Here)?;
 
@@ -86,8 +114,9 @@ async fn start(
     } else {
         None
     };
-    let guest =
+    let mut guest =
         guest::spec(sandbox, &image.config, network, trust, &runtime.config).map_err(CreateError::Start)?;
+    guest.disk_image = sandbox.volume(VolumeKind::Disk).map(|_| image.name.to_string());
     let dir = shims.guards.dir(id).path().to_owned();
     let spec = runner::Spec {
         machine: kind.machine.clone(),
@@ -112,7 +141,7 @@ async fn start(
     // The shim's workload is the runner, so its failure is never the sandbox's fault.
     let mut start = shims.start(spec).await.map_err(|error| CreateError::Here(error.to_string()))?;
     until_started(runtime, sandbox, &mut start).await?;
-    start.watch(shims, id, first).map_err(CreateError::Here)
+    Ok(start.watch(shims, id, first).map_err(CreateError::Here)?)
 }
 
 /// What a machine is made from.
@@ -125,7 +154,11 @@ struct Inputs {
 }
 
 /// Attaches the volumes, obtains the image, and creates or checks the machine's files.
-async fn obtain(runtime: &QemuRuntime, sandbox: &SandboxSpec) -> Result<Inputs, CreateError> {
+async fn obtain(
+    runtime: &QemuRuntime,
+    sandbox: &SandboxSpec,
+    pinned: Option<&str>,
+) -> Result<Inputs, CreateError> {
     let (shims, store, id) = (&runtime.shims, &runtime.images, &sandbox.sandbox_id);
     let attaching = shims.volumes.attach_all(sandbox, &shims.waiting);
     let files_of = |volumes: &VmVolumes| volumes.machine.clone().unwrap_or_else(|| shims.work(id));
@@ -140,7 +173,10 @@ async fn obtain(runtime: &QemuRuntime, sandbox: &SandboxSpec) -> Result<Inputs, 
         return Ok(Inputs { image, volumes, files, manifest });
     }
     let root = async {
-        let mut image = images::ensure(&shims.waiting, store, sandbox, sandbox.stored_image()).await?;
+        let mut image = match pinned {
+            Some(pinned) => images::ensure_pinned(&shims.waiting, store, sandbox, "the disk", pinned).await?,
+            None => images::ensure(&shims.waiting, store, sandbox, sandbox.stored_image()).await?,
+        };
         if sandbox.volume(VolumeKind::Machine).is_some() {
             image = images::pin(store, &image).await?;
         }
@@ -237,7 +273,7 @@ async fn until_started(
     runtime: &QemuRuntime,
     sandbox: &SandboxSpec,
     start: &mut Start,
-) -> Result<(), CreateError> {
+) -> Result<(), BootFailure> {
     let (shims, id) = (&runtime.shims, &sandbox.sandbox_id);
     let step = if sandbox.restore.is_some() {
         "restoring the virtual machine"
@@ -263,7 +299,12 @@ async fn until_started(
         Some(End::Crashed { reason, .. }) => Some(StartError::Host(reason)),
         _ => reported,
     };
-    Err(match error {
+    if let Some(StartError::Guest(failure)) = &error
+        && let Some(image) = &failure.needed_image
+    {
+        return Err(BootFailure::NeedsImage(image.clone()));
+    }
+    Err(BootFailure::Other(match error {
         Some(StartError::Guest(failure)) if failure.program_not_found => {
             CreateError::Start(format!("program not found in image {}: {failure}", sandbox.image))
         }
@@ -277,5 +318,5 @@ async fn until_started(
             Some(ended) => CreateError::Here(format!("the runner ended while {step}: {}", ended.reason)),
             None => CreateError::Here(format!("the shim was killed while {step}")),
         },
-    })
+    }))
 }

@@ -79,6 +79,7 @@ pub(super) fn spec(
         working_dir: images::working_dir(sandbox, image),
         user: images::user_name(image),
         protected_envs: Vec::new(),
+        disk_image: None,
         identity,
         volumes: volumes(sandbox),
         read_only_root: sandbox.read_only_root,
