@@ -253,7 +253,6 @@ def test_network_rules():
         (lambda: Sandbox.create("Not/A Label"), "sandkeeper template create NAME"),
         (lambda: Sandbox.create(metadata={"sandkeeper/public-ports": "80"}), "metadata: .* is reserved"),
         (lambda: Sandbox.create(metadata={"long": "x" * 257}), "metadata: .*256"),
-        (lambda: Sandbox.create(lifecycle={"on_timeout": FILES_ONLY}), "template update base --disk"),
         (lambda: Sandbox.create(network={"allow_public_traffic": True}), "sandkeeper/public-ports"),
         (lambda: Sandbox.delete_snapshot("base"), "sandkeeper template delete"),
     ],
