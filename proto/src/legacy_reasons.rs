@@ -1,5 +1,6 @@
 //! The causes in messages from peers. Releases before 0.4.0 send only a text, and this is the one place that reads it.
 
+use crate::Reason;
 use crate::v1::{self, ErrorCause, SandboxCause};
 
 /// Why a sandbox is in its phase.
@@ -34,13 +35,13 @@ pub fn is_store_unavailable(transfer: &v1::Transfer) -> bool {
 
 /// The cause of an error whose metadata names none. `code` is the reason in its `ErrorInfo`.
 pub fn error_cause(code: &str, message: &str) -> ErrorCause {
-    match code {
-        "NOT_FOUND_IN_SANDBOX" if message.starts_with("user ") || message.starts_with("group ") => {
+    match Reason::from_name(code) {
+        Reason::NotFoundInSandbox if message.starts_with("user ") || message.starts_with("group ") => {
             ErrorCause::NoSuchUser
         }
-        "NOT_FOUND_IN_SANDBOX" if message.contains("no such file") => ErrorCause::NoSuchFile,
-        "INVALID_OPERATION" if message.ends_with("not a directory") => ErrorCause::NotADirectory,
-        "FAILED_PRECONDITION" if message.contains("the capability \"commit\"") => ErrorCause::NeedsDisk,
+        Reason::NotFoundInSandbox if message.contains("no such file") => ErrorCause::NoSuchFile,
+        Reason::InvalidOperation if message.ends_with("not a directory") => ErrorCause::NotADirectory,
+        Reason::FailedPrecondition if message.contains("the capability \"commit\"") => ErrorCause::NeedsDisk,
         _ => ErrorCause::Unspecified,
     }
 }

@@ -19,6 +19,9 @@ mod unary;
 #[doc(hidden)]
 pub use codec::Verbatim;
 pub use prost_reflect;
+pub use sandkeeper_reasons::{Class, Reason, Retry};
+#[doc(hidden)]
+pub use sandkeeper_transport::status;
 
 /// Re-exports from the `sandkeeper-transport` crate.
 pub mod socket {
@@ -132,6 +135,22 @@ impl v1::JobTask {
         }
         let mut programs = self.checker.iter().chain(&self.interactor);
         programs.any(|program| program.writes_score.is_some()).then_some("writes_score")
+    }
+
+    /// Names a field that needs cluster version 19.
+    pub fn rule_field(&self) -> Option<&'static str> {
+        let links = self.links().next().map(|_| "a case that links to another");
+        links.or(self.unlimited_stderr.then_some("unlimited_stderr"))
+    }
+
+    /// The index of each case that takes its data from an earlier one, and the index of that one.
+    pub fn links(&self) -> impl Iterator<Item = (usize, usize)> {
+        let mut first_cases = std::collections::HashMap::new();
+        let has_data = |case: &v1::JobCase| case.stdin.is_some() || case.expected_output.is_some();
+        self.cases.iter().enumerate().filter(|(_, case)| case.test_id > 0).filter_map(move |(index, case)| {
+            let first = *first_cases.entry(case.test_id).or_insert(index);
+            (!has_data(case) && has_data(&self.cases[first])).then_some((index, first))
+        })
     }
 
     /// How often the command may run for one case.

@@ -42,8 +42,9 @@ pub use access::actor::Actor;
 pub use access::{
     AccessCommand, AccessEvent, Amounts, Credential, EgressAuthority, EgressCommand, EgressEvent, Grants,
     Isolation, JoinTerms, Joined, NewSecret, Principal, Purpose, Quota, QuotaChange, Reencryption, Role,
-    Rotation, RulesChange, SandboxRules, SealedRecord, SealedValue, Secret, SshCommand, SshEvent, SshHostKey,
-    SshKey, SshKeyId, SshKeyOrigin, SshPublicKey, Token, TokenId, TokenProof, TokenSpec, TokenState, Usage,
+    Rotation, RulesChange, SandboxRules, SdkDefaults, SdkDefaultsChange, SealedRecord, SealedValue, Secret,
+    SshCommand, SshEvent, SshHostKey, SshKey, SshKeyId, SshKeyOrigin, SshPublicKey, Token, TokenId,
+    TokenProof, TokenSpec, TokenState, Usage,
 };
 pub use apply::Applied;
 pub use backups::{BackupChange, BackupSettings, Backups, StoredBackup};
@@ -118,9 +119,9 @@ pub use status::wait::Wait;
 pub use text_map::{Labels, TextMap};
 pub use timeline::{MIN_TIME_CORRECTION, Timeline};
 pub use version::{
-    BACKUPS_SINCE, BOXES_SINCE, CLUSTER_VERSION, DERIVED_ACCESS_SINCE, IMAGES_SINCE, JOBS_SINCE, JUDGE_SINCE,
-    KEPT_FILES_SINCE, KEPT_SETTINGS_SINCE, PRESSURE_SINCE, REPAIRS_SINCE, SECURITY_SINCE,
-    TAGGED_FIELDS_SINCE, TEAMS_SINCE, TEMPLATES_SINCE, VOLUMES_SINCE,
+    BACKUPS_SINCE, BOXES_SINCE, CASE_LINKS_SINCE, CLUSTER_VERSION, DERIVED_ACCESS_SINCE, IMAGES_SINCE,
+    JOBS_SINCE, JUDGE_SINCE, KEPT_FILES_SINCE, KEPT_SETTINGS_SINCE, PRESSURE_SINCE, REPAIRS_SINCE,
+    SECURITY_SINCE, TAGGED_FIELDS_SINCE, TEAMS_SINCE, TEMPLATES_SINCE, VOLUMES_SINCE,
 };
 pub use version::{LAYERS_SINCE, TIME_CORRECTIONS_SINCE};
 pub use volume::{

@@ -3,6 +3,7 @@
 
 use std::fmt;
 
+use sandkeeper_reasons::Reason;
 use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
 use uuid::Uuid;
@@ -275,51 +276,56 @@ impl Rejection {
 
     /// A stable, upper-case name: the `reason` of `google.rpc.ErrorInfo`.
     pub fn code(&self) -> &'static str {
+        self.reason().name()
+    }
+
+    /// The same as a type.
+    pub fn reason(&self) -> Reason {
         match self {
-            Self::Invalid(_) => "INVALID",
-            Self::SandboxNotFound(_) => "SANDBOX_NOT_FOUND",
-            Self::AgentNotFound(_) => "AGENT_NOT_FOUND",
-            Self::NameTaken { .. } => "NAME_TAKEN",
-            Self::RequestIdReused(_) => "REQUEST_ID_REUSED",
-            Self::RolledBack { .. } => "ROLLED_BACK",
-            Self::NoCapacity(_) => "NO_CAPACITY",
-            Self::QueueFull => "QUEUE_FULL",
-            Self::TooManyRequests => "TOO_MANY_REQUESTS",
-            Self::TooManyAgents => "TOO_MANY_AGENTS",
-            Self::RevisionMoved { .. } | Self::TemplateChanged { .. } => "REVISION_MOVED",
-            Self::FailedPrecondition(_) | Self::NeedsDisk(_) => "FAILED_PRECONDITION",
-            Self::InBatch { why, .. } => why.code(),
-            Self::StreamForgotten(_) => "STREAM_FORGOTTEN",
-            Self::StreamSuperseded(_) => "STREAM_SUPERSEDED",
-            Self::StreamClientExists(_) => "STREAM_CLIENT_EXISTS",
-            Self::Acknowledged { .. } => "ACKNOWLEDGED",
-            Self::StreamWindowFull { .. } => "STREAM_WINDOW_FULL",
-            Self::TooManyStreamClients => "TOO_MANY_STREAM_CLIENTS",
-            Self::TooMuchKept => "TOO_MUCH_KEPT",
-            Self::VolumeNotFound(_) => "VOLUME_NOT_FOUND",
-            Self::VolumeExists(_) => "VOLUME_EXISTS",
-            Self::VolumeInUse { .. } => "VOLUME_IN_USE",
-            Self::SnapshotNotFound(_) => "SNAPSHOT_NOT_FOUND",
-            Self::SnapshotExists { .. } => "SNAPSHOT_EXISTS",
-            Self::SnapshotInUse { .. } => "SNAPSHOT_IN_USE",
-            Self::NoVolumeStore => "NO_VOLUME_STORE",
-            Self::TooManyVolumes(_) => "TOO_MANY_VOLUMES",
-            Self::Unauthenticated(_) => "UNAUTHENTICATED",
-            Self::PermissionDenied(_) => "PERMISSION_DENIED",
-            Self::QuotaExceeded { .. } => "QUOTA_EXCEEDED",
-            Self::TokenNotFound(_) => "TOKEN_NOT_FOUND",
-            Self::TokenExists(_) => "TOKEN_EXISTS",
-            Self::TemplateNotFound(_) => "TEMPLATE_NOT_FOUND",
-            Self::TemplateExists(_) => "TEMPLATE_EXISTS",
-            Self::JobNotFound(_) => "JOB_NOT_FOUND",
-            Self::TooManyJobs => "TOO_MANY_JOBS",
-            Self::SshKeyNotFound(_) => "SSH_KEY_NOT_FOUND",
-            Self::SshKeyExists(_) => "SSH_KEY_EXISTS",
-            Self::BlobNotFound(_) => "BLOB_NOT_FOUND",
-            Self::ImageNotFound(_) => "IMAGE_NOT_FOUND",
-            Self::BuildNotFound(_) => "BUILD_NOT_FOUND",
-            Self::SecretNotFound { .. } => "SECRET_NOT_FOUND",
-            Self::SecretExists(_) => "SECRET_EXISTS",
+            Self::Invalid(_) => Reason::Invalid,
+            Self::SandboxNotFound(_) => Reason::SandboxNotFound,
+            Self::AgentNotFound(_) => Reason::AgentNotFound,
+            Self::NameTaken { .. } => Reason::NameTaken,
+            Self::RequestIdReused(_) => Reason::RequestIdReused,
+            Self::RolledBack { .. } => Reason::RolledBack,
+            Self::NoCapacity(_) => Reason::NoCapacity,
+            Self::QueueFull => Reason::QueueFull,
+            Self::TooManyRequests => Reason::TooManyRequests,
+            Self::TooManyAgents => Reason::TooManyAgents,
+            Self::RevisionMoved { .. } | Self::TemplateChanged { .. } => Reason::RevisionMoved,
+            Self::FailedPrecondition(_) | Self::NeedsDisk(_) => Reason::FailedPrecondition,
+            Self::InBatch { why, .. } => why.reason(),
+            Self::StreamForgotten(_) => Reason::StreamForgotten,
+            Self::StreamSuperseded(_) => Reason::StreamSuperseded,
+            Self::StreamClientExists(_) => Reason::StreamClientExists,
+            Self::Acknowledged { .. } => Reason::Acknowledged,
+            Self::StreamWindowFull { .. } => Reason::StreamWindowFull,
+            Self::TooManyStreamClients => Reason::TooManyStreamClients,
+            Self::TooMuchKept => Reason::TooMuchKept,
+            Self::VolumeNotFound(_) => Reason::VolumeNotFound,
+            Self::VolumeExists(_) => Reason::VolumeExists,
+            Self::VolumeInUse { .. } => Reason::VolumeInUse,
+            Self::SnapshotNotFound(_) => Reason::SnapshotNotFound,
+            Self::SnapshotExists { .. } => Reason::SnapshotExists,
+            Self::SnapshotInUse { .. } => Reason::SnapshotInUse,
+            Self::NoVolumeStore => Reason::NoVolumeStore,
+            Self::TooManyVolumes(_) => Reason::TooManyVolumes,
+            Self::Unauthenticated(_) => Reason::Unauthenticated,
+            Self::PermissionDenied(_) => Reason::PermissionDenied,
+            Self::QuotaExceeded { .. } => Reason::QuotaExceeded,
+            Self::TokenNotFound(_) => Reason::TokenNotFound,
+            Self::TokenExists(_) => Reason::TokenExists,
+            Self::TemplateNotFound(_) => Reason::TemplateNotFound,
+            Self::TemplateExists(_) => Reason::TemplateExists,
+            Self::JobNotFound(_) => Reason::JobNotFound,
+            Self::TooManyJobs => Reason::TooManyJobs,
+            Self::SshKeyNotFound(_) => Reason::SshKeyNotFound,
+            Self::SshKeyExists(_) => Reason::SshKeyExists,
+            Self::BlobNotFound(_) => Reason::BlobNotFound,
+            Self::ImageNotFound(_) => Reason::ImageNotFound,
+            Self::BuildNotFound(_) => Reason::BuildNotFound,
+            Self::SecretNotFound { .. } => Reason::SecretNotFound,
+            Self::SecretExists(_) => Reason::SecretExists,
         }
     }
 }

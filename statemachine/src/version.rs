@@ -54,6 +54,9 @@ pub(crate) const EGRESS_NAMES_SINCE: u32 = 14;
 /// The first version in which jobs have cases, further limits, blobs and signals.
 pub const JUDGE_SINCE: u32 = 15;
 
+/// The first version in which the cases of a job may link to the data of an earlier one.
+pub const CASE_LINKS_SINCE: u32 = 19;
+
 /// The first version that has turns for capacity, rules for sandboxes, a default quota, shared templates, usage records and
 /// the rotation of tokens.
 pub const TEAMS_SINCE: u32 = 16;

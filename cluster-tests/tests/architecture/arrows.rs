@@ -22,7 +22,7 @@ use cargo_metadata::{DependencyKind, Package};
 use crate::workspace::{directory, is_test_crate, package, packages, read, root};
 
 /// Each product crate, and the product crates that it may depend on. Names omit the prefix `sandkeeper-`.
-const ARROWS: [(&str, &[&str]); 31] = [
+const ARROWS: [(&str, &[&str]); 32] = [
     (
         "agent",
         &[
@@ -93,7 +93,8 @@ const ARROWS: [(&str, &[&str]); 31] = [
     ("mcp", &["client", "egress-rules"]),
     ("pki", &[]),
     ("problems", &["cli-base", "client"]),
-    ("proto", &["transport"]),
+    ("proto", &["reasons", "transport"]),
+    ("reasons", &[]),
     (
         "sandkeeper",
         &[
@@ -139,11 +140,11 @@ const ARROWS: [(&str, &[&str]); 31] = [
             "transport",
         ],
     ),
-    ("statemachine", &["failpoints"]),
+    ("statemachine", &["failpoints", "reasons"]),
     ("store", &["async", "failpoints"]),
     ("supervisor", &["archive", "proto"]),
     ("telemetry", &["proto", "transport"]),
-    ("transport", &["pki"]),
+    ("transport", &["pki", "reasons"]),
     ("vm", &["ioctls", "proto", "supervisor"]),
     ("volumes", &["async", "failpoints", "proto", "store"]),
 ];

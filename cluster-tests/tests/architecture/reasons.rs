@@ -1,7 +1,10 @@
 //! No code decides by a reason or an error message. Those are text for people, and causes are types.
+//!
+//! The name of a machine-readable reason is spelled only in `sandkeeper-reasons`.
 
 use std::collections::BTreeSet;
 
+use sandkeeper_client::Reason;
 use syn::visit::{self, Visit};
 use syn::{BinOp, Expr, ExprLit, Lit, Member};
 
@@ -122,9 +125,55 @@ fn sentences_are_found_and_codes_are_not() {
         (r#"error.to_string().contains("no agent")"#, true),
         (r#"matches!(it, Refused(it) if it.message.contains("no such file"))"#, true),
         (r#"status.message() == "expired""#, true),
-        (r#"error.reason == "NOT_RUNNING" || reason.starts_with("TLS_")"#, false),
+        ("error.reason == Reason::NotRunning", false),
         (r#"name.starts_with("web")"#, false),
     ] {
         assert_eq!(reads_text(&syn::parse_str(&format!("fn f() {{ {code} }}")).unwrap()), expected, "{code}");
     }
+}
+
+/// These have the same words for gRPC's codes, for the phase of a sandbox, and for the cells of tables.
+const WITH_HOMONYMS: [&str; 4] = [
+    "sandkeeper_client::error",
+    "sandkeeper_statemachine::state::sandbox",
+    "sandkeeper::cmd::cluster::members",
+    "sandkeeper::cmd::workload::files::view",
+];
+
+/// Collects the string literals that are the name of a reason, also in the arguments of macros.
+#[derive(Default)]
+struct Names(BTreeSet<&'static str>);
+
+impl Visit<'_> for Names {
+    fn visit_lit_str(&mut self, literal: &syn::LitStr) {
+        self.0.extend(Reason::ALL.iter().map(|reason| reason.name()).filter(|name| *name == literal.value()));
+    }
+
+    fn visit_macro(&mut self, call: &syn::Macro) {
+        let text = call.tokens.to_string();
+        let names = Reason::ALL.iter().map(|reason| reason.name());
+        self.0.extend(names.filter(|name| text.contains(&format!("\"{name}\""))));
+    }
+}
+
+fn names_in(item: &syn::Item) -> BTreeSet<&'static str> {
+    let mut names = Names::default();
+    names.visit_item(item);
+    names.0
+}
+
+#[test]
+fn only_their_own_crate_spells_the_names_of_reasons() {
+    let mut found = BTreeSet::new();
+    for target in packages().filter(|package| !is_test_crate(package)).flat_map(targets) {
+        for (module, item) in ModuleGraph::read(target.src_path.as_ref()).items() {
+            let module = format!("{}::{}", target.name, module.join("::"));
+            if target.name != "sandkeeper_reasons" && !WITH_HOMONYMS.contains(&module.as_str()) {
+                found.extend(names_in(item).into_iter().map(|name| format!("{module}: {name}")));
+            }
+        }
+    }
+    assert!(found.is_empty(), "use the variant of `Reason`: {found:#?}");
+    let sample = r#"fn f() { g("NO_CAPACITY", "NO_SUCH"); matches!(a, "NOT_RUNNING") }"#;
+    assert_eq!(names_in(&syn::parse_str(sample).unwrap()), ["NOT_RUNNING", "NO_CAPACITY"].into());
 }

@@ -18,7 +18,7 @@ mod unpack;
 pub use attributes::Owner;
 pub use compression::Compression;
 pub use error::ArchiveError;
-pub use pack::{pack, top_level_name};
+pub use pack::{PackOptions, pack, pack_with, top_level_name};
 pub use staging::{TEMPORARY_PREFIX, temporary_name};
 pub use unpack::{Place, UnpackOptions, unpack, unpack_with};
 

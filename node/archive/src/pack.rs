@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use rustix::fs::{FsWord, Mode, OFlags, PROC_SUPER_MAGIC, open, statfs};
+use rustix::io::Errno;
 use tar::{Builder, EntryType, Header};
 
 use crate::error::ArchiveError;
@@ -35,6 +36,23 @@ const APPEND_DELAY: Duration = Duration::from_millis(20);
 /// If a file cannot be read, shrinks or is overwritten while it is read, or the stream cannot be written. The stream
 /// then has no end marker, so it cannot be mistaken for a complete one.
 pub fn pack(path: &Path, to: impl Write) -> Result<(), ArchiveError> {
+    pack_with(path, to, &PackOptions::default())
+}
+
+/// How [`pack_with`] differs from [`pack`].
+#[derive(Clone, Debug, Default)]
+#[non_exhaustive]
+pub struct PackOptions {
+    /// A file that changes is written as it was read, and one that changes its type is skipped. If a file of more than
+    /// 16 MiB shrinks, zeros take the place of its end, because its size is already in the stream.
+    pub allow_changes: bool,
+}
+
+/// Like [`pack`], with options.
+///
+/// # Errors
+/// As for [`pack`].
+pub fn pack_with(path: &Path, to: impl Write, options: &PackOptions) -> Result<(), ArchiveError> {
     let source = fs::canonicalize(path).map_err(ArchiveError::of("read", path))?;
     if !source.is_dir() && !source.is_file() {
         return Err(ArchiveError::of("read", path)(io::Error::other(
@@ -42,7 +60,12 @@ pub fn pack(path: &Path, to: impl Write) -> Result<(), ArchiveError> {
         )));
     }
     let stream = Builder::new(Sink(Some(to)));
-    let mut packer = Packer { stream, linked: HashMap::new(), takes_kernel: is_kernel(&source) };
+    let mut packer = Packer {
+        stream,
+        linked: HashMap::new(),
+        takes_kernel: is_kernel(&source),
+        allow_changes: options.allow_changes,
+    };
     let mut waiting = vec![(source.clone(), PathBuf::from(top_level_name(path).unwrap_or(OsStr::new("."))))];
     while let Some((path, name)) = waiting.pop() {
         match packer.add(&path, &name) {
@@ -51,6 +74,7 @@ pub fn pack(path: &Path, to: impl Write) -> Result<(), ArchiveError> {
                 waiting.extend(inside.iter().rev().map(|entry| (path.join(entry), name.join(entry))));
             }
             Err(error) if error.kind() == ErrorKind::NotFound && path != source => {}
+            Err(error) if options.allow_changes && has_other_type(&error) && path != source => {}
             Err(error) => {
                 packer.stream.get_mut().0 = None;
                 return Err(ArchiveError::of("read", &path)(error));
@@ -65,6 +89,11 @@ pub fn pack(path: &Path, to: impl Write) -> Result<(), ArchiveError> {
 /// a path that ends with "/.".
 pub fn top_level_name(path: &Path) -> Option<&OsStr> {
     path.file_name().filter(|_| !path.as_os_str().as_bytes().ends_with(b"/."))
+}
+
+/// Whether an entry was replaced by one of another type before anything of it was written.
+fn has_other_type(error: &io::Error) -> bool {
+    matches!(Errno::from_io_error(error), Some(Errno::NOTDIR | Errno::LOOP | Errno::NXIO))
 }
 
 fn is_kernel(path: &Path) -> bool {
@@ -88,6 +117,7 @@ struct Packer<W: Write> {
     stream: Builder<W>,
     /// Whether the source is in /proc or /sys.
     takes_kernel: bool,
+    allow_changes: bool,
     /// The first name of each file that has several, by device and inode.
     linked: HashMap<(u64, u64), PathBuf>,
 }
@@ -129,7 +159,12 @@ impl<W: Write> Packer<W> {
         let before = file.metadata()?;
         let size = before.len();
         if !before.is_file() {
-            return Err(changed());
+            return Err(if self.allow_changes { ErrorKind::NotFound.into() } else { changed() });
+        }
+        if self.allow_changes && !self.takes_kernel && size <= MAX_UNSIZED_BYTES {
+            let mut content = Vec::new();
+            file.take(MAX_UNSIZED_BYTES).read_to_end(&mut content)?;
+            return self.append(header_of(&before, content.len() as u64), name, &content[..]);
         }
         if size == 0 || self.takes_kernel {
             let mut content = Vec::new();
@@ -148,10 +183,15 @@ impl<W: Write> Packer<W> {
         } else {
             file.rewind()?;
             let mut content = (&file).take(size);
-            self.append(header, name, &mut content)?;
+            let padding = io::repeat(0).take(if self.allow_changes { size } else { 0 });
+            self.append(header, name, (&mut content).chain(padding).take(size))?;
             content.limit() == 0
         };
-        if is_complete && is_same_or_longer(&before, &file)? { Ok(()) } else { Err(changed()) }
+        if self.allow_changes || (is_complete && is_same_or_longer(&before, &file)?) {
+            Ok(())
+        } else {
+            Err(changed())
+        }
     }
 
     fn append_link(&mut self, mut header: Header, name: &Path, target: &Path) -> io::Result<()> {
@@ -227,8 +267,12 @@ mod tests {
     fn kernel_files_are_copied_only_when_named() {
         let random = Path::new("/proc/sys/kernel/random");
         for takes_kernel in [false, true] {
-            let mut packer =
-                Packer { stream: Builder::new(Vec::new()), linked: HashMap::new(), takes_kernel };
+            let mut packer = Packer {
+                stream: Builder::new(Vec::new()),
+                linked: HashMap::new(),
+                takes_kernel,
+                allow_changes: false,
+            };
             assert_eq!(packer.add(random, Path::new("random")).unwrap().is_empty(), !takes_kernel);
         }
         let mut stream = Vec::new();

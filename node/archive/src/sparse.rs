@@ -57,9 +57,13 @@ pub(crate) fn write(
     let mut copied: u64 = 0;
     for range in ranges {
         file.seek(io::SeekFrom::Start(range.start))?;
-        copied += io::copy(&mut file.take(range.end - range.start), to)?;
+        let length = range.end - range.start;
+        let read = io::copy(&mut file.take(length), to)?;
+        // The stream stays well formed if the file has shrunk.
+        io::copy(&mut io::repeat(0).take(length - read), to)?;
+        copied += read;
     }
-    io::copy(&mut io::repeat(0).take(copied.next_multiple_of(BLOCK_BYTES) - copied), to)?;
+    io::copy(&mut io::repeat(0).take(u64::next_multiple_of(stored, BLOCK_BYTES) - stored), to)?;
     Ok(copied == stored)
 }
 

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use futures::future::Either;
-use sandkeeper_proto::v1;
+use sandkeeper_proto::{Reason, v1};
 use tokio::time::timeout;
 use tonic::{Code, Request, Status};
 use tonic_types::StatusExt as _;
@@ -12,7 +12,7 @@ use crate::attempts::Attempts;
 use crate::client::{Client, Kind, LONGEST_TIMEOUT, Retry, Selection, Span};
 use crate::connections::Reusable;
 use crate::error::ClientError;
-use crate::failure::{EXEC_BROKEN, Failure, reason};
+use crate::failure::Failure;
 use crate::metadata::Transport;
 use crate::stubs;
 
@@ -115,7 +115,9 @@ impl Client {
                     return Ok(response);
                 }
                 Ok(Err(status)) if is_declined(&status) => (Failure::of(server, &status), Retry::Always),
-                Ok(Err(status)) if repeats > 0 && reason(&status).as_deref() == Some(EXEC_BROKEN) => {
+                Ok(Err(status))
+                    if repeats > 0 && sandkeeper_proto::status::reason_of(&status) == Reason::ExecBroken =>
+                {
                     repeats -= 1;
                     (Failure::of(server, &Status::unavailable(status.message())), kind.retry)
                 }

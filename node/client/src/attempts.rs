@@ -4,12 +4,13 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use backon::{BackoffBuilder, ExponentialBackoff, ExponentialBuilder};
+use sandkeeper_proto::Reason;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::{Request, Response, Status};
 
 use crate::client::{Client, Kind, LONGEST_TIMEOUT, Retry, Span};
 use crate::error::{ClientError, ServerFailure, ServerFailureKind};
-use crate::failure::{AGENT_NOT_CONNECTED, EGRESS_NOT_ENFORCED, Failure, THROTTLED};
+use crate::failure::Failure;
 use crate::metadata::Transport;
 
 /// The pause after the first round over all servers; it doubles each round. It is short because an election takes a
@@ -191,7 +192,7 @@ impl<'a> Attempts<'a> {
                 None
             }
             Failure::Throttled(error, delay) => {
-                let is_unread = error.reason().is_some_and(|reason| THROTTLED.contains(&reason));
+                let is_unread = error.known_reason().is_throttling();
                 if retry == Retry::NotSent && !is_unread {
                     return Err(error);
                 }
@@ -229,9 +230,9 @@ impl<'a> Attempts<'a> {
         if let Some(error) = self.permanent_tls_failure() {
             return Err(if self.sent { self.give_up() } else { error });
         }
-        let is_final = |refusal: &ClientError| match refusal.reason() {
-            Some(AGENT_NOT_CONNECTED) => !self.awaits_agent,
-            reason => reason != Some(EGRESS_NOT_ENFORCED),
+        let is_final = |refusal: &ClientError| match refusal.known_reason() {
+            Reason::AgentNotConnected => !self.awaits_agent,
+            reason => reason != Reason::EgressNotEnforced,
         };
         if self.refusal.as_ref().is_some_and(is_final) || self.nobody_listens() {
             return Err(self.give_up());

@@ -24,6 +24,12 @@ impl Ceilings {
     }
 }
 
+impl From<&v1::SandboxRules> for Ceilings {
+    fn from(rules: &v1::SandboxRules) -> Self {
+        Self(rules.max.unwrap_or_default())
+    }
+}
+
 impl Client {
     /// Reads the ceilings of a namespace. If that fails, the result limits nothing; the cluster still enforces them.
     pub async fn ceilings(&self, namespace: &str) -> Ceilings {
@@ -32,7 +38,12 @@ impl Client {
 
     /// Like [`Self::ceilings`], and waits this long for a cluster that does not respond.
     pub async fn ceilings_within(&self, namespace: &str, deadline: Duration) -> Ceilings {
-        let found = self.with_deadline(deadline).get_quota(namespace, v1::ReadOptions::default()).await;
-        Ceilings(found.ok().and_then(|mut found| found.quotas.pop()?.rules?.max).unwrap_or_default())
+        Ceilings::from(&self.with_deadline(deadline).sandbox_rules(namespace).await.unwrap_or_default())
+    }
+
+    /// Reads what the quota of a namespace demands of its sandboxes.
+    pub async fn sandbox_rules(&self, namespace: &str) -> Result<v1::SandboxRules, crate::ClientError> {
+        let mut found = self.get_quota(namespace, v1::ReadOptions::default()).await?;
+        Ok(found.quotas.pop().and_then(|quota| quota.rules).unwrap_or_default())
     }
 }

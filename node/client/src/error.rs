@@ -5,7 +5,7 @@ use std::fmt;
 use std::time::Duration;
 
 use sandkeeper_proto::legacy_reasons;
-use sandkeeper_proto::v1;
+use sandkeeper_proto::{Reason, Retry, v1};
 use tonic::{Code, Status};
 use tonic_types::StatusExt;
 
@@ -101,6 +101,16 @@ impl ClientError {
         self.refusal()?.reason.as_deref()
     }
 
+    /// The reason as a type. It is [`Reason::Unknown`] unless this error is a refusal with a reason that this release knows.
+    pub fn known_reason(&self) -> Reason {
+        self.refusal().map_or(Reason::Unknown, Refusal::known_reason)
+    }
+
+    /// Whether this error is a refusal with this reason.
+    pub fn is(&self, reason: Reason) -> bool {
+        self.known_reason() == reason
+    }
+
     /// Adds the call's request ID to a deadline error.
     pub(crate) fn of_request(mut self, id: String) -> Self {
         if let Self::Deadline { request_id, .. } = &mut self {
@@ -178,6 +188,37 @@ impl Refusal {
             violations: wire.violations.into_iter().map(violation).collect(),
             retry_after: wire.retry_delay.and_then(|delay| delay.try_into().ok()),
         }
+    }
+
+    /// The reason as a type, or [`Reason::Unknown`].
+    pub fn known_reason(&self) -> Reason {
+        self.reason.as_deref().map_or(Reason::Unknown, Reason::from_name)
+    }
+
+    /// Whether a retry can help. Unlike [`Reason::retry`], it knows a request that exceeds every agent or the whole quota.
+    pub fn retry(&self) -> Retry {
+        match self.known_reason() {
+            Reason::NoCapacity if self.never_fits() || self.missing_capability().is_some() => Retry::Never,
+            Reason::QuotaExceeded if self.details.contains_key("permanent") => Retry::Never,
+            // A proxy gives no reason.
+            Reason::Unknown
+                if matches!(
+                    self.code,
+                    Code::ResourceExhausted | Code::Unavailable | Code::DeadlineExceeded
+                ) =>
+            {
+                Retry::Later
+            }
+            reason => reason.retry(),
+        }
+    }
+
+    /// Whether no agent of the pool could run the sandbox even when empty.
+    pub fn never_fits(&self) -> bool {
+        let count = |name: &str| self.details.get(name).and_then(|count| count.parse::<u64>().ok());
+        let unfit = ["too_small", "without_runtime", "without_labels", "without_network", "without_volumes"];
+        let unfit: u64 = unfit.into_iter().filter_map(count).sum();
+        unfit > 0 && count("agents") == Some(unfit)
     }
 
     /// What distinguishes it from other errors with its reason.

@@ -1,30 +1,15 @@
 //! Classifies a failed attempt: whether another attempt may succeed, and on which server.
 
-use std::collections::HashMap;
 use std::error::Error;
 use std::time::Duration;
 
+use sandkeeper_proto::status::{reason_of, with_reason};
+use sandkeeper_proto::{Reason, Retry};
 use sandkeeper_transport::tls::TlsFailure;
 use tonic::{Code, ConnectError, Status, TimeoutExpired};
-use tonic_types::{ErrorDetails, StatusExt};
+use tonic_types::StatusExt;
 
 use crate::error::{ClientError, NO_RESPONSE, Refusal, ServerFailure, ServerFailureKind, code_name, seconds};
-
-/// The reason of a server that has no session with the agent.
-pub(crate) const AGENT_NOT_CONNECTED: &str = "AGENT_NOT_CONNECTED";
-/// The reason while an agent has not confirmed a sandbox's rules, as during its restart.
-pub(crate) const EGRESS_NOT_ENFORCED: &str = "EGRESS_NOT_ENFORCED";
-/// The reason of a task that may have started, and whose outcome is unknown.
-pub(crate) const EXEC_BROKEN: &str = "EXEC_BROKEN";
-/// The reason that this client reports for a server that ignored a field of the request.
-pub(crate) const UPGRADE_REQUIRED: &str = "UPGRADE_REQUIRED";
-/// Reasons that apply to one server only.
-const ELSEWHERE: [&str; 4] = [AGENT_NOT_CONNECTED, EGRESS_NOT_ENFORCED, "NODE_DISK_LOW", UPGRADE_REQUIRED];
-/// Reasons of a server that has too many streams. Streams last long, so each server is asked only once.
-pub(crate) const FULL: [&str; 3] = ["TOO_MANY_STREAMS", "TOO_MANY_WATCHERS", "TOO_MANY_TUNNELS"];
-
-/// Reasons of a server that declined a request unread, because the caller exceeded a rate or concurrency limit.
-pub(crate) const THROTTLED: [&str; 2] = ["RATE_LIMITED", "TOO_MANY_CALLS"];
 
 /// A refusal with a longer retry delay is returned to the caller instead of being retried.
 pub(crate) const MAX_RETRY_DELAY: Duration = Duration::from_secs(10);
@@ -96,8 +81,12 @@ impl Failure {
             return Self::transient(server, ServerFailureKind::Unavailable, deepest(source));
         }
         let message = if status.message().is_empty() { code_name(status.code()) } else { status.message() };
-        let reason = reason(status).unwrap_or_default();
-        if ELSEWHERE.contains(&reason.as_str()) || FULL.contains(&reason.as_str()) {
+        let reason = reason_of(status);
+        // A fault of this server's disk is no decision of the cluster.
+        if reason == Reason::Fault {
+            return Self::Faulty(ClientError::refused(server, status));
+        }
+        if reason.retry() == Retry::Elsewhere {
             return Self::Elsewhere(ClientError::refused(server, status));
         }
         match status.code() {
@@ -107,8 +96,6 @@ impl Failure {
             Code::Unavailable | Code::Cancelled => {
                 Self::transient(server, ServerFailureKind::Unavailable, message.to_owned())
             }
-            // A fault of this server's disk, not a decision of the cluster.
-            Code::Internal if reason == "FAULT" => Self::Faulty(ClientError::refused(server, status)),
             // The server enforced this client's deadline first.
             Code::DeadlineExceeded => {
                 Self::transient(server, ServerFailureKind::TimedOut, message.to_owned())
@@ -129,37 +116,31 @@ impl Failure {
 
 /// Whether a RESOURCE_EXHAUSTED error is permanent, or says when to retry.
 pub(crate) fn is_limit(status: &Status) -> bool {
-    let reason = reason(status).unwrap_or_default();
-    ["REQUEST_TOO_LARGE", "QUOTA_EXCEEDED"]
-        .iter()
-        .chain(&THROTTLED)
-        .chain(&FULL)
-        .any(|known| reason == *known)
+    let reason = reason_of(status);
+    matches!(reason, Reason::RequestTooLarge | Reason::QuotaExceeded)
+        || reason.is_throttling()
+        || reason.is_stream_limit()
 }
 
 /// The status for a response which shows that the server ignored a field of the request.
 pub(crate) fn upgrade_required(message: &str) -> Status {
-    let details = ErrorDetails::with_error_info(UPGRADE_REQUIRED, "sandkeeper", HashMap::new());
-    Status::with_error_details(Code::Unimplemented, message, details)
+    with_reason(Reason::UpgradeRequired, message)
 }
 
 fn tls_refusal(server: &str, failure: &TlsFailure) -> Refusal {
     let (reason, remedy) = match failure {
-        TlsFailure::TlsRequired => ("TLS_REQUIRED", "connect with the cluster's CA certificate"),
-        TlsFailure::NoTls => ("TLS_NOT_SUPPORTED", "give the server a certificate, or connect without TLS"),
-        TlsFailure::UntrustedCa => ("TLS_UNTRUSTED_CA", "use the CA certificate of this cluster"),
-        TlsFailure::CertificateRejected(_) => {
-            ("TLS_CERTIFICATE_REJECTED", "use another certificate, or a token")
+        TlsFailure::TlsRequired => (Reason::TlsRequired, "connect with the cluster's CA certificate"),
+        TlsFailure::NoTls => {
+            (Reason::TlsNotSupported, "give the server a certificate, or connect without TLS")
         }
-        _ => ("TLS_BAD_SERVER_CERTIFICATE", "check the address and the server's certificate"),
+        TlsFailure::UntrustedCa => (Reason::TlsUntrustedCa, "use the CA certificate of this cluster"),
+        TlsFailure::CertificateRejected(_) => {
+            (Reason::TlsCertificateRejected, "use another certificate, or a token")
+        }
+        _ => (Reason::TlsBadServerCertificate, "check the address and the server's certificate"),
     };
     let message = format!("cannot connect to {server}: {failure}; {remedy}");
-    let details = ErrorDetails::with_error_info(reason, "sandkeeper", HashMap::new());
-    Refusal::new(server, &Status::with_error_details(Code::Unauthenticated, message, details))
-}
-
-pub(crate) fn reason(status: &Status) -> Option<String> {
-    status.get_details_error_info().map(|info| info.reason)
+    Refusal::new(server, &with_reason(reason, message))
 }
 
 fn find<'a, E: Error + 'static>(error: &'a (dyn Error + 'static)) -> Option<&'a E> {

@@ -91,7 +91,7 @@ pub use files::{FileReader, FileWatch, FileWriter};
 pub use forward::{PortReader, PortWriter};
 pub use logs::LogStream;
 pub use metadata::{Middleware, WriteHook};
-pub use sandkeeper_proto::{PRODUCT_VERSION, text, v1};
+pub use sandkeeper_proto::{Class, PRODUCT_VERSION, Reason, Retry, text, v1};
 pub use sandkeeper_transport::tls::Dialer;
 pub use shared_templates::split_template;
 pub use size::parse_size;

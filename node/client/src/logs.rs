@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use sandkeeper_proto::Reason;
 use sandkeeper_proto::v1::{StreamLogsRequest, StreamLogsResponse};
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{Instant, sleep, timeout};
@@ -11,7 +12,7 @@ use crate::attempts::{Attempts, RESTART_ALLOWANCE};
 use crate::builder::DEFAULT_DEADLINE;
 use crate::client::{Client, LONGEST_TIMEOUT, Retry, Span};
 use crate::error::ClientError;
-use crate::failure::{AGENT_NOT_CONNECTED, Failure, THROTTLED, UPGRADE_REQUIRED, upgrade_required};
+use crate::failure::{Failure, upgrade_required};
 
 /// The first and the longest interval between the heartbeats of an idle stream that backs off. Each is twice the last.
 const FIRST_HEARTBEAT: Duration = Duration::from_secs(1);
@@ -224,12 +225,13 @@ impl LogStream {
 
 /// Whether a later attempt may succeed. During an upgrade, the only node that can resume may be restarting.
 fn may_pass(error: &ClientError) -> bool {
-    let passing = [AGENT_NOT_CONNECTED, "AGENT_LOST", "LOGS_FAILED", UPGRADE_REQUIRED];
+    let reason = error.known_reason();
+    let passing = [Reason::AgentNotConnected, Reason::AgentLost, Reason::LogsFailed, Reason::UpgradeRequired];
     // A proxy reports a broken stream with one of these codes and no reason.
     matches!(error.code(), None | Some(Code::Internal | Code::Unknown))
-        || error.reason().is_some_and(|reason| {
-            [&passing[..], &THROTTLED, &crate::failure::FULL].concat().contains(&reason)
-        })
+        || passing.contains(&reason)
+        || reason.is_throttling()
+        || reason.is_stream_limit()
 }
 
 /// The error for a broken stream that cannot be resumed.

@@ -67,3 +67,7 @@ pub const LINKED_TESTS: u64 = 18;
 pub const TTL_UPDATES: u64 = 19;
 /// The option `keep_files`.
 pub const KEEP_FILES_OPTION: u64 = 19;
+/// A quota's defaults for the templates and the ports of E2B's SDKs.
+pub const SDK_DEFAULTS: u64 = 19;
+/// Linked cases without data of their own, and an output limit that leaves out standard error.
+pub const PACKAGE_RULES: u64 = 19;

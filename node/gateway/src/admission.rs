@@ -11,7 +11,7 @@ use axum::http::Extensions;
 use axum::http::request::Parts;
 use bytes::Bytes;
 use parking_lot::Mutex;
-use sandkeeper_client::v1;
+use sandkeeper_client::{Reason, v1};
 use sandkeeper_transport::shares::{Claim, Full, Permit, Pool};
 
 use crate::config::Config;
@@ -51,7 +51,7 @@ impl Capacity {
 
     /// Counts a request, a preview connection or a WebSocket.
     pub(crate) fn request(&self, claim: &Claim) -> Result<Permit, ApiError> {
-        self.requests.take(claim).map_err(|full| ApiError::limit("TOO_MANY_REQUESTS", full))
+        self.requests.take(claim).map_err(|full| ApiError::limit(Reason::TooManyRequests, full))
     }
 }
 
@@ -112,7 +112,7 @@ impl Admission {
     pub(crate) fn transfer(&self) -> Result<(), ApiError> {
         let held = &mut *self.0.lock();
         let taken = held.capacity.transfers.take(&held.claim());
-        held.permits.push(taken.map_err(|full| ApiError::limit("TOO_MANY_TRANSFERS", full))?);
+        held.permits.push(taken.map_err(|full| ApiError::limit(Reason::TooManyTransfers, full))?);
         Ok(())
     }
 
@@ -133,7 +133,7 @@ impl Admission {
         let missing = bytes.saturating_sub(held.spare_bytes).next_multiple_of(FREE_BYTES);
         if missing > 0 {
             let taken = held.capacity.memory.take_many(&held.claim(), missing);
-            held.memory.push(taken.map_err(|full| ApiError::limit("BODY_MEMORY_EXHAUSTED", full))?);
+            held.memory.push(taken.map_err(|full| ApiError::limit(Reason::BodyMemoryExhausted, full))?);
         }
         held.spare_bytes = held.spare_bytes + missing - bytes;
         Ok(())

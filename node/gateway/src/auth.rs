@@ -6,10 +6,12 @@
 use std::sync::Arc;
 
 use axum::extract::FromRequestParts;
-use axum::http::header::AUTHORIZATION;
+use axum::http::HeaderMap;
+use axum::http::header::{AUTHORIZATION, ORIGIN};
 use axum::http::request::Parts;
-use axum::http::{HeaderMap, StatusCode};
-use sandkeeper_client::{Client, v1};
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use sandkeeper_client::{Client, Reason, v1};
 
 use crate::admission::{Admission, claim_of};
 use crate::audit;
@@ -64,7 +66,7 @@ impl Caller {
         let found = self.client.get(by_id(sandbox_id), v1::ReadOptions::default()).await?;
         if !found.may_enter {
             let message = format!("the token's role or grants do not allow it to enter sandbox {sandbox_id}");
-            return Err(ApiError::new(StatusCode::FORBIDDEN, "PERMISSION_DENIED", message));
+            return Err(ApiError::new(Reason::PermissionDenied, message));
         }
         Ok(found.sandbox.unwrap_or_default())
     }
@@ -123,4 +125,16 @@ pub(crate) fn bearer_token(headers: &HeaderMap) -> Option<&str> {
 /// The value of a header, if it is printable ASCII.
 pub(crate) fn header<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
     headers.get(name)?.to_str().ok()
+}
+
+/// The password of basic authentication.
+///
+/// A browser adds a remembered password to the requests of any page, so it does not count together with `Origin`.
+pub(crate) fn basic_token(headers: &HeaderMap) -> Option<String> {
+    let (scheme, encoded) = header(headers, AUTHORIZATION.as_str())?.split_once(' ')?;
+    if !scheme.eq_ignore_ascii_case("basic") || headers.contains_key(ORIGIN) {
+        return None;
+    }
+    let login = String::from_utf8(STANDARD.decode(encoded.trim()).ok()?).ok()?;
+    Some(login.split_once(':')?.1.to_owned()).filter(|password| !password.is_empty())
 }

@@ -6,7 +6,8 @@ use axum::http::header::{RETRY_AFTER, WWW_AUTHENTICATE};
 use axum::http::{HeaderValue, StatusCode};
 use axum::response::{IntoResponse, Response};
 use sandkeeper_client::v1::ErrorCause;
-use sandkeeper_client::{ClientError, Code, UploadError, text};
+use sandkeeper_client::{ClientError, Code, Reason, Retry, UploadError, text};
+use sandkeeper_transport::status::code_of;
 use serde::Serialize;
 
 use crate::audit;
@@ -18,8 +19,11 @@ const MAX_FIELD_BYTES: usize = 200;
 #[derive(Clone, Debug)]
 pub(crate) struct ApiError {
     pub status: StatusCode,
-    /// Machine-readable, such as `NAME_TAKEN`.
-    pub reason: String,
+    pub reason: Reason,
+    /// The name of a reason that is newer than this gateway, or else that of the gRPC code of an error without a reason.
+    pub unknown_reason: Option<Box<str>>,
+    /// Whether the same request can succeed later.
+    pub retry: Retry,
     /// Distinguishes errors with the same reason.
     pub cause: ErrorCause,
     /// Human-readable.
@@ -33,11 +37,15 @@ pub(crate) struct ApiError {
     pub is_own_refusal: bool,
 }
 
+/// Marks a response whose error [is a permanent limit](ApiError::is_permanent_limit).
+#[derive(Clone)]
+pub(crate) struct PermanentLimit(pub ApiError);
+
 /// The body of every error response.
 #[derive(Serialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 #[cfg_attr(test, schema(as = Error, examples(json!({
-    "code": 400, "reason": "INVALID_ARGUMENT", "message": "ttl: must be positive", "field": "ttl"
+    "code": 400, "reason": Reason::InvalidArgument.name(), "message": "ttl: must be positive", "field": "ttl"
 }))))]
 pub(crate) struct ErrorBody {
     /// The HTTP status code.
@@ -52,12 +60,20 @@ pub(crate) struct ErrorBody {
 }
 
 impl ApiError {
-    pub(crate) fn new(status: StatusCode, reason: &str, message: impl Into<String>) -> Self {
-        let (reason, message) = (reason.to_owned(), text::error(&message.into()));
+    /// An error with the status of its reason.
+    pub(crate) fn new(reason: Reason, message: impl Into<String>) -> Self {
+        Self::with_status(http_status(reason, code_of(reason)), reason, message)
+    }
+
+    /// For a protocol whose clients expect another status than that of the reason.
+    pub(crate) fn with_status(status: StatusCode, reason: Reason, message: impl Into<String>) -> Self {
+        let message = text::error(&message.into());
         let is_own_refusal = matches!(status, StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN);
         Self {
             status,
             reason,
+            unknown_reason: None,
+            retry: reason.retry(),
             cause: ErrorCause::Unspecified,
             message,
             field: None,
@@ -70,22 +86,32 @@ impl ApiError {
     /// An invalid field. `problem` continues its name, as in "must not be empty".
     pub(crate) fn invalid(field: &str, problem: impl std::fmt::Display) -> Self {
         let field = text::error_within(field, MAX_FIELD_BYTES);
-        let error = Self::new(StatusCode::BAD_REQUEST, "INVALID_ARGUMENT", format!("{field}: {problem}"));
+        let error = Self::new(Reason::InvalidArgument, format!("{field}: {problem}"));
         Self { field: Some(field), ..error }
     }
 
     pub(crate) fn unauthenticated(message: impl Into<String>) -> Self {
-        Self::new(StatusCode::UNAUTHORIZED, "UNAUTHENTICATED", message)
+        Self::new(Reason::Unauthenticated, message)
     }
 
     pub(crate) fn not_found(message: impl Into<String>) -> Self {
-        Self::new(StatusCode::NOT_FOUND, "NOT_FOUND", message)
+        Self::new(Reason::NotFound, message)
     }
 
     /// A limit of the gateway is reached. `message` names it, and says how to raise it.
-    pub(crate) fn limit(reason: &str, message: impl std::fmt::Display) -> Self {
-        let error = Self::new(StatusCode::TOO_MANY_REQUESTS, reason, message.to_string());
+    pub(crate) fn limit(reason: Reason, message: impl std::fmt::Display) -> Self {
+        let error = Self::with_status(StatusCode::TOO_MANY_REQUESTS, reason, message.to_string());
         Self { retry_after: Some(Duration::from_secs(1)), ..error }
+    }
+
+    /// Whether its status tells clients to try again later, although that cannot help.
+    pub(crate) fn is_permanent_limit(&self) -> bool {
+        self.status == StatusCode::TOO_MANY_REQUESTS && self.retry == Retry::Never
+    }
+
+    /// Begins the message with the words by which the clients of another protocol recognize the error.
+    pub(crate) fn prefixed(self, words: impl std::fmt::Display) -> Self {
+        Self { message: text::error(&format!("{words} ({})", self.message)), ..self }
     }
 
     /// Tells clients not to repeat the request by themselves.
@@ -94,28 +120,18 @@ impl ApiError {
     }
 }
 
-impl From<ClientError> for ApiError {
-    fn from(error: ClientError) -> Self {
-        let Some(refusal) = error.refusal() else {
-            // The details name the control nodes, so they are hidden from the caller.
-            tracing::warn!(%error, "a call to the cluster failed");
-            let message = "the cluster did not respond in time; the request may still take effect";
-            return match error {
-                ClientError::Deadline { .. } => {
-                    Self::new(StatusCode::GATEWAY_TIMEOUT, "DEADLINE_EXCEEDED", message)
-                }
-                _ => Self::new(
-                    StatusCode::SERVICE_UNAVAILABLE,
-                    "UNAVAILABLE",
-                    "no control node could serve the request",
-                ),
-            };
-        };
-        let reason = refusal.reason.as_deref().unwrap_or_else(|| refusal.code_name());
-        let status = match refusal.code {
-            _ if reason == "REQUEST_TOO_LARGE" => StatusCode::PAYLOAD_TOO_LARGE,
-            // The gateway's own TLS settings are wrong, not the caller's token.
-            Code::Unauthenticated if reason.starts_with("TLS_") => StatusCode::BAD_GATEWAY,
+/// The status for a reason. `code` is its gRPC code, which also covers a reason that this gateway does not know.
+fn http_status(reason: Reason, code: Code) -> StatusCode {
+    match reason {
+        Reason::RequestTooLarge | Reason::TooManyEntries => StatusCode::PAYLOAD_TOO_LARGE,
+        Reason::HeadersTooLarge => StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE,
+        Reason::MethodNotAllowed => StatusCode::METHOD_NOT_ALLOWED,
+        Reason::UnsupportedMediaType => StatusCode::UNSUPPORTED_MEDIA_TYPE,
+        Reason::UploadTimeout => StatusCode::REQUEST_TIMEOUT,
+        Reason::Internal | Reason::DataLoss => StatusCode::INTERNAL_SERVER_ERROR,
+        // The gateway's own TLS settings are wrong, not the caller's token.
+        _ if reason.is_tls_mismatch() => StatusCode::BAD_GATEWAY,
+        _ => match code {
             Code::InvalidArgument => StatusCode::BAD_REQUEST,
             // The history has been compacted, or replaced by a restore.
             Code::OutOfRange => StatusCode::GONE,
@@ -128,12 +144,31 @@ impl From<ClientError> for ApiError {
             Code::Unavailable => StatusCode::SERVICE_UNAVAILABLE,
             Code::DeadlineExceeded => StatusCode::GATEWAY_TIMEOUT,
             _ => StatusCode::BAD_GATEWAY,
+        },
+    }
+}
+
+impl From<ClientError> for ApiError {
+    fn from(error: ClientError) -> Self {
+        let Some(refusal) = error.refusal() else {
+            // The details name the control nodes, so they are hidden from the caller.
+            tracing::warn!(%error, "a call to the cluster failed");
+            let message = "the cluster did not respond in time; the request may still take effect";
+            return match error {
+                ClientError::Deadline { .. } => Self::new(Reason::DeadlineExceeded, message),
+                _ => Self::new(Reason::Unavailable, "no control node could serve the request"),
+            };
         };
+        let name = refusal.reason.as_deref().unwrap_or_else(|| refusal.code_name());
+        let reason = refusal.known_reason();
+        let status = http_status(reason, refusal.code);
         let error = Self {
             cause: refusal.error_cause(),
             retry_after: refusal.retry_after,
             is_own_refusal: false,
-            ..Self::new(status, reason, &refusal.message)
+            unknown_reason: (reason == Reason::Unknown).then(|| name.into()),
+            retry: refusal.retry(),
+            ..Self::with_status(status, reason, &refusal.message)
         };
         let Some(first) = refusal.violations.first() else { return error };
         let problems = refusal.violations.iter();
@@ -147,7 +182,7 @@ impl From<UploadError> for ApiError {
     fn from(error: UploadError) -> Self {
         match error {
             UploadError::Client(error) => error.into(),
-            stalled => Self::new(StatusCode::REQUEST_TIMEOUT, "UPLOAD_TIMEOUT", stalled.to_string()),
+            stalled => Self::new(Reason::UploadTimeout, stalled.to_string()),
         }
     }
 }
@@ -176,7 +211,8 @@ fn http_field(field: &str) -> String {
 }
 
 impl From<ApiError> for ErrorBody {
-    fn from(ApiError { status, reason, message, field, .. }: ApiError) -> Self {
+    fn from(ApiError { status, reason, unknown_reason, message, field, .. }: ApiError) -> Self {
+        let reason = unknown_reason.map_or_else(|| reason.to_string(), String::from);
         Self { code: status.as_u16(), reason, message, field }
     }
 }
@@ -184,10 +220,15 @@ impl From<ApiError> for ErrorBody {
 impl IntoResponse for ApiError {
     fn into_response(self) -> Response {
         if self.is_own_refusal {
-            audit::log_refusal(&self.reason, &self.message);
+            audit::log_refusal(self.unknown_reason.as_deref().unwrap_or(self.reason.name()), &self.message);
         }
         let Self { status, retry_after, final_attempt, .. } = self;
+        let permanent = self.is_permanent_limit().then(|| PermanentLimit(self.clone()));
+        let final_attempt = final_attempt || permanent.is_some();
         let mut response = (status, axum::Json(ErrorBody::from(self))).into_response();
+        if let Some(permanent) = permanent {
+            response.extensions_mut().insert(permanent);
+        }
         let headers = response.headers_mut();
         if let Some(delay) = retry_after {
             headers.insert(RETRY_AFTER, (delay.as_secs_f64().ceil() as u64).into());

@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use axum::body::HttpBody;
 use axum::extract::{FromRequest, FromRequestParts, Request};
-use axum::http::StatusCode;
 use axum::http::request::Parts;
 use axum::response::{IntoResponse, Response};
 use futures::StreamExt;
+use sandkeeper_client::Reason;
 use serde::de::{DeserializeOwned, Error as _};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 #[cfg(test)]
@@ -49,7 +49,7 @@ pub(crate) async fn read_body_within(
     let grow = |bytes: &mut Vec<u8>, length: usize| -> Result<(), ApiError> {
         if length > limit {
             let message = format!("the request body exceeds the limit of {limit} bytes; {advice}");
-            return Err(ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, "REQUEST_TOO_LARGE", message));
+            return Err(ApiError::new(Reason::RequestTooLarge, message));
         }
         if length > bytes.capacity() {
             let capacity = length.max(2 * bytes.capacity()).min(limit);
@@ -73,7 +73,7 @@ pub(crate) async fn read_body_within(
     };
     tokio::time::timeout(BODY_TIMEOUT, read).await.unwrap_or_else(|_| {
         let message = format!("the request body did not arrive within {} s", BODY_TIMEOUT.as_secs());
-        Err(ApiError::new(StatusCode::REQUEST_TIMEOUT, "UPLOAD_TIMEOUT", message))
+        Err(ApiError::new(Reason::UploadTimeout, message))
     })
 }
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use axum::http::StatusCode;
 use parking_lot::{Mutex, RwLock};
-use sandkeeper_client::{Ceilings, Client, ClientError, v1};
+use sandkeeper_client::{Ceilings, Client, ClientError, Reason, v1};
 use sandkeeper_telemetry::trace;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -21,14 +21,29 @@ use crate::identities::Identities;
 use crate::lookups::Lookups;
 use crate::metrics::Metrics;
 use crate::signing::{Issuer, SigningKey};
+use crate::template_id::template_id;
 
-/// How many sandboxes' namespaces are cached. A full cache is emptied.
-const CACHED_NAMESPACES: usize = 65_536;
-const CEILINGS_CACHED_FOR: Duration = Duration::from_secs(1);
+/// For how many sandboxes [`Known`] is cached. A full cache is emptied.
+const CACHED_SANDBOXES: usize = 65_536;
+const RULES_CACHED_FOR: Duration = Duration::from_secs(1);
 
 /// A gateway. It is cheap to clone.
 #[derive(Clone)]
 pub struct Gateway(Arc<Shared>);
+
+/// What does not change during the life of a sandbox.
+#[derive(Clone)]
+pub(crate) struct Known {
+    pub namespace: String,
+    /// See [`template_id`].
+    pub template: String,
+}
+
+impl From<&v1::Sandbox> for Known {
+    fn from(sandbox: &v1::Sandbox) -> Self {
+        Self { namespace: sandbox.namespace.clone(), template: template_id(sandbox) }
+    }
+}
 
 struct Shared {
     capacity: Capacity,
@@ -36,10 +51,10 @@ struct Shared {
     client: Client,
     key: RwLock<SigningKey>,
     /// By namespace.
-    ceilings: Cache<Ceilings, Infallible>,
+    rules: Cache<Arc<v1::SandboxRules>, Infallible>,
     identities: Identities,
     /// By sandbox id. Warm instances are left out, because a claim may change their namespace.
-    namespaces: Mutex<HashMap<String, String>>,
+    known: Mutex<HashMap<String, Known>>,
     lookups: Lookups,
     metrics: Metrics,
     in_progress: TaskTracker,
@@ -62,9 +77,9 @@ impl Gateway {
             config,
             client,
             key: key.into(),
-            ceilings: Cache::new(CEILINGS_CACHED_FOR),
+            rules: Cache::new(RULES_CACHED_FOR),
             identities: Identities::new(deadline),
-            namespaces: Mutex::default(),
+            known: Mutex::default(),
             lookups: Lookups::new(deadline),
             metrics: Metrics::new(),
             in_progress: TaskTracker::new(),
@@ -91,14 +106,20 @@ impl Gateway {
 
     /// The limits for the defaults that the gateway gives to a sandbox of `namespace`.
     pub(crate) async fn ceilings(&self, namespace: &str) -> Ceilings {
+        Ceilings::from(&*self.rules(namespace).await)
+    }
+
+    /// The rules of a namespace's quota. If they cannot be read, there are none: the cluster enforces its limits anyway,
+    /// and no port becomes public.
+    pub(crate) async fn rules(&self, namespace: &str) -> Arc<v1::SandboxRules> {
         let read = async {
             let Ok(client) = self.0.client.acting_for(namespace, "defaults") else {
-                return Ok(Ceilings::default());
+                return Ok(Arc::default());
             };
-            Ok(Box::pin(client.ceilings_within(namespace, client.deadline())).await)
+            Ok(Arc::new(Box::pin(client.sandbox_rules(namespace)).await.unwrap_or_default()))
         };
-        let Ok(ceilings) = self.0.ceilings.get_or(namespace, read).await;
-        ceilings
+        let Ok(rules) = self.0.rules.get_or(namespace, read).await;
+        rules
     }
 
     pub(crate) fn identities(&self) -> &Identities {
@@ -157,7 +178,7 @@ impl Gateway {
     /// Reads a sandbox of any namespace with the gateway's own credentials. Check the request's rights before you reveal
     /// anything about it.
     pub(crate) async fn look_up(&self, sandbox_id: &str) -> Result<v1::Sandbox, ApiError> {
-        let is_known = self.0.namespaces.lock().contains_key(sandbox_id);
+        let is_known = self.0.known.lock().contains_key(sandbox_id);
         let _turn = self.0.lookups.turn(is_known).await?;
         self.read(sandbox_id).await
     }
@@ -168,7 +189,7 @@ impl Gateway {
             error if matches!(error.status, StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN) => {
                 tracing::error!(error = error.message, "the cluster rejects the gateway's own credentials");
                 let message = "the cluster rejects the gateway's own credentials; see the gateway's log";
-                ApiError::new(StatusCode::SERVICE_UNAVAILABLE, "GATEWAY_UNAUTHENTICATED", message)
+                ApiError::new(Reason::GatewayUnauthenticated, message)
             }
             error => error,
         })?;
@@ -177,25 +198,25 @@ impl Gateway {
         Ok(sandbox)
     }
 
-    /// The namespace of a sandbox, which may no longer exist.
-    pub(crate) async fn namespace_of(&self, sandbox_id: &str) -> Result<String, ApiError> {
-        let cached = self.0.namespaces.lock().get(sandbox_id).cloned();
+    /// Describes a sandbox, which may no longer exist.
+    pub(crate) async fn known(&self, sandbox_id: &str) -> Result<Known, ApiError> {
+        let cached = self.0.known.lock().get(sandbox_id).cloned();
         match cached {
-            Some(namespace) => Ok(namespace),
-            None => Ok(self.read(sandbox_id).await?.namespace),
+            Some(known) => Ok(known),
+            None => Ok(Known::from(&self.read(sandbox_id).await?)),
         }
     }
 
-    /// Caches the sandbox's namespace, so that [`Self::namespace_of`] needs no call.
+    /// Caches what [`Self::known`] returns, so that it needs no call.
     pub(crate) fn remember(&self, sandbox: &v1::Sandbox) {
         if sandbox.warm {
             return;
         }
-        let mut namespaces = self.0.namespaces.lock();
-        if namespaces.len() >= CACHED_NAMESPACES {
-            namespaces.clear();
+        let mut known = self.0.known.lock();
+        if known.len() >= CACHED_SANDBOXES {
+            known.clear();
         }
-        namespaces.insert(sandbox.sandbox_id.clone(), sandbox.namespace.clone());
+        known.insert(sandbox.sandbox_id.clone(), sandbox.into());
     }
 }
 

@@ -36,6 +36,10 @@ impl Addressed {
             sandbox_id.ok_or_else(|| ApiError::invalid("E2b-Sandbox-Id", "is not a sandbox id"))?;
         let port = header(headers, SANDBOX_PORT_HEADER).map_or(Some(ENVD_PORT), port);
         let port = port.ok_or_else(|| ApiError::invalid("E2b-Sandbox-Port", "must be from 1 to 65535"))?;
+        // Python's SDKs from 2.7 to 2.26 send these headers with `connect` too. The daemon has no such path.
+        if port == ENVD_PORT && uri.path().starts_with("/sandboxes/") {
+            return Ok(None);
+        }
         Ok(Some(Self { sandbox_id: sandbox_id.to_owned(), port, by_host: false }))
     }
 

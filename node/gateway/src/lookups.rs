@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use axum::http::StatusCode;
+use sandkeeper_client::Reason;
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::timeout;
 
@@ -35,11 +36,11 @@ impl Lookups {
                 "the gateway has reached its fixed limit of {QUEUE} waiting lookups of new tokens or sandboxes; try \
                  again, or add a gateway"
             );
-            ApiError::limit("OVERLOADED", message)
+            ApiError::limit(Reason::Overloaded, message)
         })?;
         let Ok(Ok(permit)) = timeout(self.longest_wait, self.running.acquire()).await else {
             let message = "the cluster responds too slowly to lookups of new tokens or sandboxes; try again";
-            let error = ApiError::new(StatusCode::SERVICE_UNAVAILABLE, "OVERLOADED", message);
+            let error = ApiError::with_status(StatusCode::SERVICE_UNAVAILABLE, Reason::Overloaded, message);
             return Err(ApiError { retry_after: Some(Duration::from_secs(1)), ..error });
         };
         Ok(Some(permit))

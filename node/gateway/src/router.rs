@@ -12,6 +12,7 @@ use axum::middleware::{Next, from_fn};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use http_body_util::BodyExt;
+use sandkeeper_client::Reason;
 use sandkeeper_telemetry::trace;
 use tower::ServiceExt;
 
@@ -23,7 +24,7 @@ use crate::host::{Addressed, ENVD_PORT};
 use crate::metrics::Route;
 use crate::preview::Previews;
 use crate::unread_body::close_unless_read;
-use crate::{console, e2b, judge, judge0, registry, rest};
+use crate::{console, e2b, judge, judge0, registry, rest, sandbox_fusion};
 
 /// Responds without a token, and without a call to the cluster, while the gateway serves.
 pub(crate) const HEALTH_PATH: &str = "/healthz";
@@ -48,6 +49,7 @@ impl Routes {
         let own = audited("rest", traced(rest::routes(judge::routes())))
             .merge(audited("e2b", traced(e2b::api::routes())))
             .merge(audited("judge0", traced(judge0::routes(gateway))))
+            .merge(audited("sandbox-fusion", traced(sandbox_fusion::routes())))
             .merge(Route::mark("console", console::routes()))
             .merge(audited("envd", traced(e2b::envd::unaddressed_routes())))
             .merge(Route::mark("health", Router::new().route(HEALTH_PATH, get(health))));
@@ -139,5 +141,5 @@ async fn no_route(method: Method, uri: Uri) -> ApiError {
 
 async fn wrong_method(method: Method, uri: Uri) -> ApiError {
     let message = format!("{} does not support the method {method}", uri.path());
-    ApiError::new(StatusCode::METHOD_NOT_ALLOWED, "METHOD_NOT_ALLOWED", message)
+    ApiError::new(Reason::MethodNotAllowed, message)
 }

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use sandkeeper_async::try_blocking;
+use sandkeeper_client::Reason;
 use sandkeeper_transport::shares::Pool;
 use tokio::time::timeout;
 
@@ -42,7 +43,7 @@ impl Default for Signers {
 
 pub(crate) fn overloaded() -> ApiError {
     let message = "too many signed URLs name no sandbox; try again, or add the header E2b-Sandbox-Id";
-    ApiError::limit("OVERLOADED", message)
+    ApiError::limit(Reason::Overloaded, message)
 }
 
 impl Signers {

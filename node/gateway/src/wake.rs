@@ -7,7 +7,7 @@ use std::convert::Infallible;
 use std::time::Duration;
 
 use sandkeeper_client::v1::Phase;
-use sandkeeper_client::{Client, ClientError, Code, v1};
+use sandkeeper_client::{Client, ClientError, Code, Reason, v1};
 use tokio::time::{sleep, timeout};
 
 use crate::gateway::by_id;
@@ -51,7 +51,7 @@ where
 {
     for repeat in 0..REPEATS {
         match call().await {
-            Err(error) if error.reason() == Some("NOT_RUNNING") => {
+            Err(error) if error.is(Reason::NotRunning) => {
                 sleep(PAUSE * repeat).await;
                 // The call waits for a lost agent by itself.
                 if !matches!(wake(client, sandbox_id).await?.phase(), Phase::Running | Phase::Lost) {

@@ -6,7 +6,7 @@ use clap::ValueEnum;
 use futures::future::BoxFuture;
 use futures::future::try_join_all;
 use futures::{StreamExt, TryStreamExt, stream};
-use sandkeeper_client::{ClientError, v1};
+use sandkeeper_client::{ClientError, Reason, v1};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
@@ -218,8 +218,8 @@ fn code(error: &ClientError) -> String {
     let code = match error {
         ClientError::Refused(refusal) => refusal.code_name(),
         ClientError::Unreachable(_) => "UNREACHABLE",
-        ClientError::Deadline { .. } => "DEADLINE_EXCEEDED",
-        ClientError::Config(_) => "INVALID_ARGUMENT",
+        ClientError::Deadline { .. } => Reason::DeadlineExceeded.name(),
+        ClientError::Config(_) => Reason::InvalidArgument.name(),
     };
     code.to_owned()
 }

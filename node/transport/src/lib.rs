@@ -12,6 +12,7 @@ mod listen;
 pub mod replay;
 mod resets;
 pub mod shares;
+pub mod status;
 pub mod tls;
 
 pub use coalescing::CoalescingSocket;

@@ -16,7 +16,7 @@ pub use self::egress::{EgressAuthority, EgressCommand, EgressEvent, NewSecret, S
 pub use self::principal::{Credential, Grants, Isolation, Principal, Role, TokenId, TokenProof};
 pub use self::quota::{Quota, QuotaChange, Usage};
 pub(crate) use self::rules::Amount;
-pub use self::rules::{Amounts, RulesChange, SandboxRules};
+pub use self::rules::{Amounts, RulesChange, SandboxRules, SdkDefaults, SdkDefaultsChange};
 pub use self::sealed::{Purpose, Reencryption, SealedRecord, SealedValue};
 pub use self::ssh::{SshCommand, SshEvent, SshHostKey, SshKey, SshKeyId, SshKeyOrigin, SshPublicKey};
 pub use self::token::{

@@ -37,6 +37,9 @@ pub struct SandboxRules {
     /// The most disk space that a build may use on its agent.
     #[serde(with = "tags::BuildDisk")]
     pub max_build_disk_bytes: Option<u64>,
+    /// Unset if all of them are off.
+    #[serde(with = "tags::SdkDefaults")]
+    pub sdk: Option<Box<SdkDefaults>>,
     /// The runtime class of every sandbox.
     pub runtime_class: Option<SmolStr>,
 }
@@ -55,8 +58,50 @@ pub struct RulesChange {
     /// See [`SandboxRules::max_build_disk_bytes`].
     #[serde(with = "tags::BuildDisk")]
     pub max_build_disk_bytes: Option<Option<u64>>,
+    /// See [`SandboxRules::sdk`].
+    #[serde(with = "tags::SdkDefaults")]
+    pub sdk: Option<Box<SdkDefaultsChange>>,
     /// See [`SandboxRules::runtime_class`].
     pub runtime_class: Option<Option<SmolStr>>,
+}
+
+/// What gateways give the templates and sandboxes that E2B's SDKs create, which have no options for these.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct SdkDefaults {
+    /// The size of a new template's warm pool.
+    pub warm_min: u32,
+    /// A new template's sandboxes save their memory when they are suspended.
+    pub save_memory: bool,
+    /// The runtime class of a new template.
+    pub runtime_class: Option<SmolStr>,
+    /// All ports of a new sandbox are public.
+    pub public_traffic: bool,
+}
+
+/// A change of [`SdkDefaults`]. None keeps a value.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct SdkDefaultsChange {
+    /// See [`SdkDefaults::warm_min`].
+    pub warm_min: Option<u32>,
+    /// See [`SdkDefaults::save_memory`].
+    pub save_memory: Option<bool>,
+    /// See [`SdkDefaults::runtime_class`].
+    pub runtime_class: Option<Option<SmolStr>>,
+    /// See [`SdkDefaults::public_traffic`].
+    pub public_traffic: Option<bool>,
+}
+
+impl SdkDefaults {
+    fn changed(self, change: &SdkDefaultsChange) -> Self {
+        Self {
+            warm_min: change.warm_min.unwrap_or(self.warm_min),
+            save_memory: change.save_memory.unwrap_or(self.save_memory),
+            runtime_class: change.runtime_class.clone().unwrap_or(self.runtime_class),
+            public_traffic: change.public_traffic.unwrap_or(self.public_traffic),
+        }
+    }
 }
 
 /// One field of [`Amounts`].
@@ -103,7 +148,9 @@ impl SandboxRules {
     }
 
     pub(crate) fn changed(self, change: &RulesChange) -> Self {
+        let sdk = self.sdk.unwrap_or_default().changed(&change.sdk.clone().unwrap_or_default());
         Self {
+            sdk: (sdk != SdkDefaults::default()).then(|| Box::new(sdk)),
             defaults: self.defaults.zip(change.defaults, |old, new| new.unwrap_or(old)),
             max: self.max.zip(change.max, |old, new| new.unwrap_or(old)),
             stop_on_expiry: change.stop_on_expiry.map_or(self.stop_on_expiry, |stops| stops.then_some(())),
@@ -124,6 +171,20 @@ impl fmt::Display for SandboxRules {
         self.max_build_disk_bytes
             .map_or(Ok(()), |max| write!(f, ", maximum build disk {}", format_size(max)))?;
         self.stop_on_expiry.map_or(Ok(()), |()| f.write_str(", stop on expiry"))?;
+        if let Some(sdk) = &self.sdk {
+            if sdk.warm_min > 0 {
+                write!(f, ", {} warm instances for templates", sdk.warm_min)?;
+            }
+            if sdk.save_memory {
+                f.write_str(", saved memory for templates")?;
+            }
+            if let Some(class) = &sdk.runtime_class {
+                write!(f, ", runtime class {class} for templates")?;
+            }
+            if sdk.public_traffic {
+                f.write_str(", public traffic")?;
+            }
+        }
         self.runtime_class.as_ref().map_or(Ok(()), |class| write!(f, ", runtime class {class}"))
     }
 }

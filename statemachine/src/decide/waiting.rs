@@ -10,7 +10,9 @@ use crate::draft::{Cause, Draft};
 use crate::event::EventKind;
 use crate::ids::{AgentId, Generation, Label, Revision, SandboxId};
 use crate::limits::{MAX_HOUSEKEEPING_EVENTS, MAX_PLACEMENT_CHECKS};
-use crate::placement::{Preference, connect, connectable, fits_when_empty, place, place_on, shortage};
+use crate::placement::{
+    Preference, connect, connectable, fits_when_empty, place, place_on, shortage_when_empty,
+};
 use crate::rejection::Rejection;
 use crate::spec::SandboxSpec;
 use crate::spec::shared_spec::Shape;
@@ -96,7 +98,7 @@ impl Draft {
         if state.pool(&shape.pool).agents == 0 || state.agents().any(suits) {
             return Ok(());
         }
-        Err(Rejection::NoCapacity(shortage(state, shape)))
+        Err(Rejection::NoCapacity(shortage_when_empty(state, shape)))
     }
 
     /// Ends the wait of a sandbox that has got no capacity, quota or confirmation in time.

@@ -176,6 +176,8 @@ pub(crate) type KeepFiles = Tag<19, 4>;
 pub(crate) type BaseImage = Tag<19, 5>;
 /// [`crate::Agent::shut_down`].
 pub(crate) type ShutDown = Tag<19, 6>;
+/// [`crate::SandboxRules::sdk`] and [`crate::RulesChange::sdk`].
+pub(crate) type SdkDefaults = Tag<19, 7>;
 
 /// The first byte of a tag.
 pub(super) const MARKER: u8 = 0xFF;

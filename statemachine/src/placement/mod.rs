@@ -128,6 +128,7 @@ impl fmt::Display for Shortage {
     }
 }
 
+#[derive(Clone, Copy)]
 enum Misfit {
     Unavailable,
     Labels,
@@ -462,6 +463,23 @@ pub(crate) fn shortage(state: &State, shape: &Shape) -> Shortage {
     shortage_under(state, shape, Constraints::default())
 }
 
+/// Explains why no agent would take the shape even without its sandboxes, so that the caller does not retry.
+pub(crate) fn shortage_when_empty(state: &State, shape: &Shape) -> Shortage {
+    let Shortage { pool, agents, waiting, missing, .. } = shortage(state, shape);
+    let mut shortage = Shortage { pool, agents, missing, waiting, ..Shortage::default() };
+    for agent in state.agents().filter(|agent| agent.spec.pool == shape.pool) {
+        match has_room(&agent.clone().without_derived(), shape) {
+            // A drain or a failure does not change what an agent could ever take.
+            _ if !agent.spec.labels.includes(&shape.agent_selector) => shortage.labels += 1,
+            Err(misfit) => shortage.add(misfit),
+            Ok(()) => {
+                shortage.add(fit_volumes(state, agent, shape, true).err().unwrap_or(Misfit::Unavailable))
+            }
+        }
+    }
+    shortage
+}
+
 /// Explains why [`place`] found no agent.
 pub(crate) fn shortage_under(state: &State, shape: &Shape, constraints: Constraints<'_>) -> Shortage {
     let mut shortage =
@@ -516,19 +534,25 @@ impl Shortage {
     fn count(&mut self, state: &State, agent: &Agent, shape: &Shape, constraints: Constraints<'_>) {
         match fit(state, agent, shape, constraints) {
             Ok(()) => self.unavailable += usize::from(!constraints.is_responsive(agent)),
-            Err(Misfit::Unavailable | Misfit::Store) => self.unavailable += 1,
-            Err(Misfit::Labels) => self.labels += 1,
-            Err(Misfit::Runtime) => self.runtime += 1,
-            Err(Misfit::Small) => self.small += 1,
-            Err(Misfit::Slots) => self.slots += 1,
-            Err(Misfit::Held) => self.held = Some(()),
-            Err(Misfit::Cpu) => self.cpu += 1,
-            Err(Misfit::Memory) => self.memory += 1,
-            Err(Misfit::Network) => self.network += 1,
-            Err(Misfit::Ports) => self.ports += 1,
-            Err(Misfit::NoVolumes) => self.volumes.get_or_insert_default().unsupported += 1,
-            Err(Misfit::Disk) => self.volumes.get_or_insert_default().disk += 1,
-            Err(Misfit::Pinned) => self.volumes.get_or_insert_default().pinned += 1,
+            Err(misfit) => self.add(misfit),
+        }
+    }
+
+    fn add(&mut self, misfit: Misfit) {
+        match misfit {
+            Misfit::Unavailable | Misfit::Store => self.unavailable += 1,
+            Misfit::Labels => self.labels += 1,
+            Misfit::Runtime => self.runtime += 1,
+            Misfit::Small => self.small += 1,
+            Misfit::Slots => self.slots += 1,
+            Misfit::Held => self.held = Some(()),
+            Misfit::Cpu => self.cpu += 1,
+            Misfit::Memory => self.memory += 1,
+            Misfit::Network => self.network += 1,
+            Misfit::Ports => self.ports += 1,
+            Misfit::NoVolumes => self.volumes.get_or_insert_default().unsupported += 1,
+            Misfit::Disk => self.volumes.get_or_insert_default().disk += 1,
+            Misfit::Pinned => self.volumes.get_or_insert_default().pinned += 1,
         }
     }
 }

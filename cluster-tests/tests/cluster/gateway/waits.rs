@@ -66,7 +66,7 @@ async fn a_create_waits_for_capacity_and_quota_and_leaves_room_for_kills() {
     for (quota, metric, demand) in [(9, FOR_CAPACITY, 64 << 20), (1, FOR_QUOTA, 0)] {
         cluster.cli(&format!("quota set --sandboxes {quota}")).await;
         let huge = http.post("/sandboxes", &json!({"templateID": "base", "cpuCount": 999})).await;
-        assert!(huge.status == 429 && !huge.text.contains("waited"), "{huge:?}");
+        assert!(huge.status == 400 && !huge.text.contains("waited"), "{huge:?}");
         let waiting = create(&http, "base");
         wait_metric(&cluster, metric, 1).await;
         wait_metric(&cluster, FOR_MEMORY, demand).await;
@@ -76,6 +76,33 @@ async fn a_create_waits_for_capacity_and_quota_and_leaves_room_for_kills() {
         running = id_of(waiting).await;
         assert_confirmed(&cluster, &running).await;
     }
+    cluster.terminate_all().await;
+}
+
+/// The SDKs repeat a 429 until their own timeout, which would hide the reason.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_refusal_says_whether_a_retry_can_help() {
+    let (cluster, _gateways, http) = start("--e2b-queue-timeout=1s").await;
+    id_of(create(&http, "base")).await;
+    let full = create(&http, "base").await.unwrap();
+    assert!(full.status == 429 && full.text.contains("no agent has room"), "{full:?}");
+    assert_eq!(full.header("should-retry"), "false");
+
+    cluster.cli(&format!("agents cordon {}", cluster.agents[0].name)).await;
+    let huge = http.post("/sandboxes", &json!({"templateID": "base", "cpuCount": 999})).await;
+    assert_eq!(huge.status, 400, "{huge:?}");
+
+    cluster.cli("quota set --memory 32MiB").await;
+    let beyond = create(&http, "base").await.unwrap();
+    assert!(beyond.status == 400 && beyond.text.contains("quota"), "{beyond:?}");
+    cluster.cli("quota set --memory 1GiB --max-ttl 1m").await;
+    // A gateway remembers a namespace's rules briefly.
+    cluster_tests::eventually("the error has E2B's words", || async {
+        let long = create(&http, "base").await.unwrap();
+        assert_eq!(long.status, 400);
+        if long.text.contains("Timeout cannot be greater than") { Ok(()) } else { Err(long.text) }
+    })
+    .await;
     cluster.terminate_all().await;
 }
 
@@ -168,4 +195,27 @@ async fn a_create_from_a_snapshot_waits_and_a_dead_gateway_leaves_no_disk() {
         1,
         "only the snapshot is left: {volumes}"
     );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root, loop devices, crun and bash-static"]
+async fn a_fork_waits_for_capacity() {
+    let options = ClusterOptions { nodes: 1, agents: 1, slots: 3, ..Default::default() };
+    let containers = Containers::start_with(options, 1).await;
+    let http = containers.gateways.http(0);
+    let source = id_of(create(&http, "base")).await;
+    let others = [id_of(create(&http, "base")).await, id_of(create(&http, "base")).await];
+    let fork = post(&http, &format!("/sandboxes/{source}/fork"), &json!({"timeout": 600, "count": 2}));
+    wait_metric(&containers.cluster, FOR_CAPACITY, 2).await;
+    let freed = std::time::UNIX_EPOCH.elapsed().unwrap().as_nanos() as i64;
+    for other in others {
+        kill(&http, &other).await;
+    }
+    let forks = fork.await.unwrap().json(201);
+    for fork in [&forks[0], &forks[1]] {
+        let id = fork["sandbox"]["sandboxID"].as_str().unwrap_or_else(|| panic!("{forks}"));
+        let sandbox = containers.cluster.wait_phase(id, Phase::Running).await;
+        let lifetime = (sandbox.expire_time - freed) / 1_000_000_000;
+        assert!(!sandbox.provisional && (600..640).contains(&lifetime), "{sandbox:?}");
+    }
 }

@@ -14,9 +14,9 @@ use futures::future::BoxFuture;
 use futures::stream::{self, BoxStream};
 use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _};
 use sandkeeper_async::Backoff;
-use sandkeeper_proto::v1;
 use sandkeeper_proto::v1::blob_service_client::BlobServiceClient;
 use sandkeeper_proto::v1::image_service_client::ImageServiceClient;
+use sandkeeper_proto::{Reason, v1};
 use sandkeeper_transport::Keepalive;
 use sandkeeper_transport::tls::Dialer;
 use tokio::sync::watch;
@@ -24,7 +24,6 @@ use tokio::time::{Instant, sleep, timeout};
 use tokio_util::io::ReaderStream;
 use tonic::transport::Channel;
 use tonic::{Code, Status, Streaming};
-use tonic_types::StatusExt as _;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 const KEEPALIVE: Keepalive = Keepalive { interval: Duration::from_secs(5), timeout: Duration::from_secs(10) };
@@ -166,9 +165,7 @@ fn is_transient(status: &Status) -> bool {
         | Code::Cancelled
         | Code::Unknown
         | Code::Internal => true,
-        Code::ResourceExhausted => {
-            status.get_details_error_info().is_none_or(|info| info.reason != "QUOTA_EXCEEDED")
-        }
+        Code::ResourceExhausted => sandkeeper_proto::status::reason_of(status) != Reason::QuotaExceeded,
         _ => false,
     }
 }

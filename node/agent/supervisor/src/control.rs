@@ -29,6 +29,9 @@ pub(crate) struct Report {
     /// file with the end of that output.
     #[prost(uint64, optional, tag = "2")]
     pub(crate) output_bytes: Option<u64>,
+    /// The process group, if the process was not started as a leader.
+    #[prost(int32, optional, tag = "3")]
+    pub(crate) group: Option<i32>,
 }
 
 pub(crate) enum Received<M> {

@@ -1,5 +1,6 @@
 //! Starts the workload and commands.
 
+mod group;
 mod job;
 mod login;
 
@@ -14,10 +15,11 @@ use std::process::{Command, exit};
 use fork::{Fork, fork};
 use nix::sys::resource::{Resource, setrlimit};
 use nix::sys::signal::SigSet;
-use nix::unistd::{AccessFlags, access, setsid};
+use nix::unistd::{AccessFlags, Pid, access, setpgid, setsid};
 use rustix::process::ioctl_tiocsctty;
 use sandkeeper_proto::v1::{self, TunnelFailureKind};
 
+pub(crate) use self::group::EmptyGroup;
 use crate::message::Failure;
 use crate::user::User;
 use crate::{frame, sftp, system};
@@ -51,10 +53,12 @@ pub(crate) struct Program<'a> {
     pub(crate) close_inherited: bool,
     /// A file that is neither a program nor has `#!` is refused. The C library would run it with `/bin/sh`.
     pub(crate) needs_format: bool,
+    /// The process group that it joins. Without one, it leads a new session.
+    pub(crate) group: Option<i32>,
 }
 
 impl Program<'_> {
-    /// Starts the program in a new session. Returns its process id once the exec has succeeded.
+    /// Starts the program. Returns its process id once the exec has succeeded.
     pub(crate) fn spawn(&self) -> Result<i32, Failure> {
         let mut envs = self.envs.clone();
         if self.launch != Launch::Program {
@@ -87,7 +91,7 @@ impl Program<'_> {
         let pid = match fork().map_err(|error| Failure::cannot_start("cannot create a process", error))? {
             Fork::Parent(pid) => pid,
             Fork::Child => {
-                let Failure { kind, reason, .. } = match self.prepare(writer.as_raw_fd()) {
+                let Failure { kind, reason, cause } = match self.prepare(writer.as_raw_fd()) {
                     Ok(()) if self.launch == Launch::Program => self.exec(),
                     Ok(()) => {
                         login::fill_home(self.home());
@@ -106,7 +110,7 @@ impl Program<'_> {
                 };
                 let mut bytes = Vec::new();
                 frame::encode(
-                    &v1::TunnelFailure { kind: kind.into(), reason, ..Default::default() },
+                    &v1::TunnelFailure { kind: kind.into(), reason, cause: cause.into() },
                     &mut bytes,
                 );
                 let _ = writer.write_all(&bytes);
@@ -119,7 +123,7 @@ impl Program<'_> {
             None => Ok(pid),
             Some(failure) => {
                 let _ = fork::waitpid(pid);
-                Err(Failure::new(failure.kind(), failure.reason))
+                Err(Failure { cause: failure.cause(), ..Failure::new(failure.kind(), failure.reason) })
             }
         }
     }
@@ -178,7 +182,11 @@ impl Program<'_> {
     /// `report` stays open.
     fn prepare(&self, report: i32) -> Result<(), Failure> {
         let failed = |what: &'static str| move |error: io::Error| Failure::cannot_start(what, error);
-        setsid().map_err(io::Error::from).map_err(failed("cannot create a session"))?;
+        match self.group {
+            Some(group) => setpgid(Pid::from_raw(0), Pid::from_raw(group)),
+            None => setsid().map(drop),
+        }
+        .map_err(|error| Failure::cannot_start("cannot create a session", error))?;
         system::redirect(self.stdio).map_err(failed("cannot redirect the standard streams"))?;
         if self.terminal {
             let controlled = ioctl_tiocsctty(self.stdio[0]);
@@ -204,7 +212,9 @@ impl Program<'_> {
         entered.or_else(|_| std::env::set_current_dir(self.working_dir)).map_err(|error| {
             let what = format!("working directory {}", self.working_dir.display());
             if error.kind() == ErrorKind::NotFound {
-                return Failure::new(TunnelFailureKind::CanNotStart, format!("{what}: no such directory"));
+                let failure =
+                    Failure::new(TunnelFailureKind::CanNotStart, format!("{what}: no such directory"));
+                return Failure { cause: v1::ErrorCause::NoSuchFile, ..failure };
             }
             Failure::cannot_start(what, error)
         })?;

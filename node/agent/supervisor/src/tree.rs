@@ -42,6 +42,31 @@ pub(crate) fn signal_group(leader: i32, signal: Signal) {
     }
 }
 
+/// The process of a command, and the session and process group in which it was started.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Origin {
+    pub(crate) pid: i32,
+    pub(crate) group: i32,
+    pub(crate) session: i32,
+}
+
+impl Origin {
+    /// `group`: that of a command which leads none. Its monitor then leads its session.
+    pub(crate) fn new(pid: i32, group: Option<i32>, monitor: i32) -> Self {
+        Self { pid, group: group.unwrap_or(pid), session: if group.is_some() { monitor } else { pid } }
+    }
+
+    /// The group in which the command was started, and the one that it may have created since, as `setsid` does.
+    pub(crate) fn groups(self) -> impl Iterator<Item = i32> {
+        [self.group].into_iter().chain((self.pid != self.group).then_some(self.pid))
+    }
+
+    /// Sends a signal to the command's process groups.
+    pub(crate) fn signal(self, signal: Signal) {
+        self.groups().for_each(|group| signal_group(group, signal));
+    }
+}
+
 /// A command and its descendants.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Tree {
@@ -49,9 +74,8 @@ pub(crate) struct Tree {
     pub(crate) marker: Option<u64>,
     /// The command's monitor. It adopts orphans, so they remain its descendants. `None` if it has died.
     pub(crate) monitor: Option<i32>,
-    /// The command's process id, which is also that of its session. The session identifies orphans that the monitor
-    /// could not adopt. `None` if the id may have been reused.
-    pub(crate) session: Option<i32>,
+    /// Its sessions identify orphans that the monitor could not adopt. `None` if its ids may have been reused.
+    pub(crate) origin: Option<Origin>,
 }
 
 impl Tree {
@@ -61,9 +85,9 @@ impl Tree {
             return self.kill();
         }
         let members = self.members();
-        if let Some(leader) = self.session.filter(|_| members.is_empty()) {
+        if let Some(origin) = self.origin.filter(|_| members.is_empty()) {
             // There may be no /proc.
-            signal_group(leader, signal);
+            origin.signal(signal);
         }
         for pid in members {
             signal_process(pid, signal);
@@ -72,8 +96,8 @@ impl Tree {
 
     /// Stops all members before it kills any. Otherwise a fork bomb would refill each free slot.
     fn kill(self) {
-        let signal_leader = |signal| self.session.into_iter().for_each(|leader| signal_group(leader, signal));
-        signal_leader(Signal::STOP);
+        let signal_groups = |signal| self.origin.into_iter().for_each(|origin| origin.signal(signal));
+        signal_groups(Signal::STOP);
         let mut stopped = BTreeSet::new();
         for _ in 0..MAX_STOP_ROUNDS {
             let before = stopped.len();
@@ -86,7 +110,7 @@ impl Tree {
                 break;
             }
         }
-        signal_leader(Signal::KILL);
+        signal_groups(Signal::KILL);
         for pid in stopped {
             signal_process(pid, Signal::KILL);
         }
@@ -100,7 +124,9 @@ impl Tree {
         for (pid, parent, session) in processes() {
             children.entry(parent).or_default().push(pid);
             let is_marked = || parent == 1 && marker.as_ref().is_some_and(|marker| has_variable(pid, marker));
-            if Some(parent) == self.monitor || Some(session) == self.session || is_marked() {
+            let is_in_session = Some(pid) != self.monitor
+                && self.origin.is_some_and(|origin| [origin.session, origin.pid].contains(&session));
+            if Some(parent) == self.monitor || is_in_session || is_marked() {
                 found.push(pid);
             }
         }

@@ -38,7 +38,7 @@ pub(super) async fn run(
         Some(Task::Command(command)) if command.session == i32::from(v1::SessionKind::Unspecified) => {
             runtime.exec(sandbox_id, spec(command)).await?
         }
-        Some(Task::ReadFiles(v1::ReadFiles { path, user })) if user.is_empty() => {
+        Some(Task::ReadFiles(v1::ReadFiles { path, user, .. })) if user.is_empty() => {
             runtime.copy(sandbox_id, FilesTask::Read { path: path.into() }).await?
         }
         Some(Task::WriteFiles(v1::WriteFiles { path, into_directory, user, keep_owners: false }))

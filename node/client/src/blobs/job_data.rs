@@ -6,7 +6,7 @@ use aws_lc_rs::digest::{Context, SHA256};
 use bytes::{Bytes, BytesMut};
 use futures::stream;
 use prost::Message;
-use sandkeeper_proto::v1;
+use sandkeeper_proto::{Reason, v1};
 use tonic::Status;
 
 use super::{UploadError, format_digest};
@@ -200,7 +200,7 @@ fn packs(mut group: Vec<Input<'_>>) -> Vec<Vec<Input<'_>>> {
 
 fn explain_missing_store(mut error: ClientError, size: usize) -> ClientError {
     if let ClientError::Refused(refusal) = &mut error
-        && refusal.reason.as_deref() == Some("NO_VOLUME_STORE")
+        && refusal.known_reason() == Reason::NoVolumeStore
     {
         refusal.message = format!(
             "the job has {size} bytes of input, and a cluster without a volume store accepts at most \

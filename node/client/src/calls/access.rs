@@ -116,6 +116,13 @@ impl Client {
         if request.rules.as_ref().is_some_and(|rules| rules.max_build_disk_bytes.is_some()) {
             self.require_version(BUILD_DISK, "max_build_disk_bytes").await?;
         }
+        if request
+            .rules
+            .as_ref()
+            .is_some_and(|rules| rules.templates.is_some() || rules.public_traffic.is_some())
+        {
+            self.require_version(crate::versions::SDK_DEFAULTS, "a default for E2B's SDKs").await?;
+        }
         if request.rules.is_some() || request.default_quota || request.delete {
             self.require_version(TEAMS, "this change of a quota").await?;
         }

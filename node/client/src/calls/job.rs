@@ -6,7 +6,7 @@ use super::access::IDEMPOTENT;
 use super::change;
 use crate::client::{Client, Kind};
 use crate::error::ClientError;
-use crate::versions::{CALLBACKS, JUDGE, LINKED_TESTS, SCORES};
+use crate::versions::{CALLBACKS, JUDGE, LINKED_TESTS, PACKAGE_RULES, SCORES};
 
 impl Client {
     /// Queues a job. The call does not wait for it to run. A large request needs [`Self::pack_job`] first.
@@ -22,6 +22,9 @@ impl Client {
         }
         if let Some(field) = request.task.as_ref().and_then(v1::JobTask::package_field) {
             self.require_version(LINKED_TESTS, field).await?;
+        }
+        if let Some(field) = request.task.as_ref().and_then(v1::JobTask::rule_field) {
+            self.require_version(PACKAGE_RULES, field).await?;
         }
         if !request.callback_url.is_empty() {
             self.require_version(CALLBACKS, "a job with a callback").await?;

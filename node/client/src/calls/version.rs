@@ -2,15 +2,12 @@
 //! sandbox without its volumes or its egress rules.
 
 use std::cmp::Reverse;
-use std::collections::HashMap;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use sandkeeper_proto::v1;
 use sandkeeper_proto::v1::exec_task::Task;
+use sandkeeper_proto::{Reason, v1};
 use tokio::time::{Instant, sleep};
-use tonic::{Code, Status};
-use tonic_types::{ErrorDetails, StatusExt};
 
 use crate::client::{Client, Kind};
 use crate::error::{ClientError, ServerFailure, ServerFailureKind};
@@ -43,10 +40,9 @@ impl Outdated {
 
     /// The refusal with which a newer node would respond.
     fn refusal(&self, message: String) -> ClientError {
-        let details = ErrorDetails::with_error_info("FAILED_PRECONDITION", "sandkeeper", HashMap::new());
         ClientError::refused(
             &self.server,
-            &Status::with_error_details(Code::FailedPrecondition, message, details),
+            &sandkeeper_proto::status::with_reason(Reason::FailedPrecondition, message),
         )
     }
 }

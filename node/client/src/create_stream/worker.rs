@@ -8,7 +8,7 @@ use prost::Message as _;
 use sandkeeper_proto::v1::create_sandboxes_request::Message as Outgoing;
 use sandkeeper_proto::v1::create_sandboxes_response::Message as Incoming;
 use sandkeeper_proto::v1::streamed_answer::Result as AnswerResult;
-use sandkeeper_proto::{MAX_MESSAGE_BYTES, v1};
+use sandkeeper_proto::{MAX_MESSAGE_BYTES, Reason, v1};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep_until, timeout};
 use tonic::{Code, Streaming};
@@ -25,10 +25,6 @@ use crate::failure::{Failure, MAX_RETRY_DELAY};
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
 /// The servers' message size limit, less the envelope.
 const LONGEST_CREATE: usize = MAX_MESSAGE_BYTES - 1024;
-/// The server has forgotten this client, which was idle for too long.
-const FORGOTTEN: &str = "STREAM_FORGOTTEN";
-/// A newer stream of this client is open.
-const SUPERSEDED: &str = "STREAM_SUPERSEDED";
 /// A server that is silent for this long may be partitioned, however long the caller's deadline is.
 const LONGEST_SILENCE: Duration = Duration::from_secs(15);
 
@@ -227,7 +223,7 @@ impl Worker {
     /// Switches to a new ID if the cluster forgot this client while it had nothing in flight.
     fn restart(&mut self, failed: &Failure) -> bool {
         let forgotten = matches!(failed, Failure::Refused(ClientError::Refused(refusal))
-            if refusal.reason.as_deref() == Some(FORGOTTEN));
+            if refusal.known_reason() == Reason::StreamForgotten);
         let unsent = self.unanswered.keys().next().is_none_or(|first| *first > self.sent);
         if forgotten && unsent {
             let first = self.unanswered.keys().next().copied().unwrap_or(self.received + 1);
@@ -391,7 +387,9 @@ impl Worker {
 /// Only this client knows its ID, so "superseded" means that an abandoned open was decided after its replacement.
 fn superseded_by_itself(failed: Failure) -> Failure {
     match failed {
-        Failure::Refused(ClientError::Refused(refusal)) if refusal.reason.as_deref() == Some(SUPERSEDED) => {
+        Failure::Refused(ClientError::Refused(refusal))
+            if refusal.known_reason() == Reason::StreamSuperseded =>
+        {
             Failure::transient(&refusal.server, ServerFailureKind::Unavailable, refusal.message)
         }
         other => other,
@@ -475,13 +473,13 @@ mod tests {
             assert!(worker.message(number).is_some());
         }
         let before = worker.identity.client_id;
-        assert!(!worker.restart(&refused(FORGOTTEN)), "what was sent may have been made");
+        assert!(!worker.restart(&refused("STREAM_FORGOTTEN")), "what was sent may have been made");
         worker.unanswered.clear();
         worker.take(Ok(v1::CreateSandboxRequest::default()));
-        assert!(!worker.restart(&refused(SUPERSEDED)));
-        assert!(matches!(superseded_by_itself(refused(SUPERSEDED)), Failure::Transient { .. }));
+        assert!(!worker.restart(&refused("STREAM_SUPERSEDED")));
+        assert!(matches!(superseded_by_itself(refused("STREAM_SUPERSEDED")), Failure::Transient { .. }));
         assert_eq!(worker.identity.client_id, before);
-        assert!(worker.restart(&refused(FORGOTTEN)));
+        assert!(worker.restart(&refused("STREAM_FORGOTTEN")));
         assert_ne!(worker.identity.client_id, before);
         let Some(Outgoing::Create(create)) = worker.message(4).unwrap().message else { panic!("a create") };
         assert_eq!((create.sequence, create.acknowledged_below), (1, 1), "the new client counts from 1");

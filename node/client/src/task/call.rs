@@ -3,22 +3,19 @@
 use std::pin::pin;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use sandkeeper_proto::v1;
 use sandkeeper_proto::v1::run_task_request::Message;
+use sandkeeper_proto::{Reason, v1};
 use sandkeeper_transport::replay::RESUME_WITHIN;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::UnboundedReceiverStream;
 use tonic::{Code, Status, Streaming};
+use tonic_types::StatusExt as _;
 
 use crate::agent_call::Attempt;
 use crate::client::{Client, Kind};
 use crate::connections::Reusable;
 use crate::error::{ClientError, ServerFailure, ServerFailureKind};
-use crate::failure::{EXEC_BROKEN, reason};
 use crate::stubs;
-
-/// The reason of a resume whose task has not started, and never will.
-pub(super) const NOT_STARTED: &str = "TASK_NOT_STARTED";
 
 pub(super) struct Call {
     pub(super) server: String,
@@ -121,9 +118,9 @@ impl Call {
         let explain = |cause: &str| format!("cannot resume the task, so its outcome is unknown: {cause}");
         let is_denied = matches!(error.code(), Some(Code::Unauthenticated | Code::PermissionDenied));
         match error {
-            _ if is_denied || error.reason() == Some(NOT_STARTED) => error,
+            _ if is_denied || error.is(Reason::TaskNotStarted) => error,
             ClientError::Refused(mut refusal) => {
-                (refusal.code, refusal.reason) = (Code::Aborted, Some(EXEC_BROKEN.to_owned()));
+                (refusal.code, refusal.reason) = (Code::Aborted, Some(Reason::ExecBroken.to_string()));
                 refusal.message = explain(&refusal.message);
                 ClientError::Refused(refusal)
             }
@@ -142,5 +139,5 @@ pub(super) fn is_final(status: &Status) -> bool {
     matches!(
         status.code(),
         Aborted | FailedPrecondition | InvalidArgument | NotFound | PermissionDenied | Unauthenticated
-    ) && reason(status).is_some()
+    ) && status.get_details_error_info().is_some()
 }

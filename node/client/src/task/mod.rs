@@ -11,10 +11,10 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use prost::Message as _;
-use sandkeeper_proto::v1;
 use sandkeeper_proto::v1::exec_output::Output;
 use sandkeeper_proto::v1::exec_task::Task;
 use sandkeeper_proto::v1::file_operation::Operation;
+use sandkeeper_proto::{Reason, v1};
 use sandkeeper_transport::is_silent;
 use sandkeeper_transport::replay::Position;
 use tokio::sync::{mpsc, watch};
@@ -22,13 +22,12 @@ use tokio::time::{Instant, timeout};
 use tokio_util::sync::DropGuard;
 use tonic::{Code, Streaming};
 
-use self::call::{Call, NOT_STARTED};
+use self::call::Call;
 use self::driver::{Channels, Delivered, Driver};
 use crate::agent_call::Attempt;
 use crate::balancer::TaskSlot;
 use crate::client::Client;
 use crate::error::{ClientError, Refusal};
-use crate::failure::EXEC_BROKEN;
 use crate::logs::broken;
 
 /// The most inputs that wait for the window.
@@ -110,7 +109,7 @@ pub(crate) fn task_in(sandbox: v1::SandboxRef, task: Task) -> v1::ExecStart {
 
 /// Whether a refusal may not apply to the plain RPC, which has other field names and may need no stream.
 fn is_of_stream(error: &ClientError) -> bool {
-    error.code() == Some(Code::InvalidArgument) || error.reason() == Some("TOO_MANY_STREAMS")
+    error.code() == Some(Code::InvalidArgument) || error.is(Reason::TooManyStreams)
 }
 
 impl Client {
@@ -149,7 +148,7 @@ impl Client {
                 match self.in_time(began, outputs.next()).await {
                     Ok(Some(Output::Started(first))) => return Ok(Some(Started { first, inputs, outputs })),
                     Ok(_) => return Err(outputs.broken("the sandbox sent output before it started the task")),
-                    Err(error) if error.reason() == Some(NOT_STARTED) => {}
+                    Err(error) if error.is(Reason::TaskNotStarted) => {}
                     Err(error) => return Err(error),
                 }
                 client = ordered.with_deadline(self.deadline().saturating_sub(began.elapsed()));
@@ -298,7 +297,8 @@ impl Outputs {
     }
 
     pub(crate) fn broken(&self, message: &str) -> ClientError {
-        let (code, reason, message) = (Code::Aborted.into(), EXEC_BROKEN.to_owned(), message.to_owned());
+        let (code, reason, message) =
+            (Code::Aborted.into(), Reason::ExecBroken.to_string(), message.to_owned());
         let refusal = v1::CallRefusal { code, reason, message, ..Default::default() };
         ClientError::Refused(Box::new(Refusal::of_stream(&self.server, refusal)))
     }

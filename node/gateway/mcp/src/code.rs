@@ -8,7 +8,7 @@ use rmcp::handler::server::wrapper::Parameters;
 use rmcp::model::CallToolResult;
 use rmcp::serde_json::json;
 use rmcp::{schemars, tool, tool_router};
-use sandkeeper_client::{CellReport, PortReader};
+use sandkeeper_client::{CellReport, PortReader, Reason};
 use serde::Deserialize;
 
 use crate::cell::{Outcome, Response};
@@ -66,7 +66,9 @@ impl Scope {
         let timeout = Duration::from_secs(seconds.into());
         let target = self.enter(&run.sandbox, timeout).await?;
         let (writer, mut reader) = match self.client.forward_port(target, INTERPRETER_PORT).await {
-            Err(error) if matches!(error.reason(), Some("CONNECTION_REFUSED" | "DENIED_IN_SANDBOX")) => {
+            Err(error)
+                if matches!(error.known_reason(), Reason::ConnectionRefused | Reason::DeniedInSandbox) =>
+            {
                 return Err(ToolError(NO_INTERPRETER.to_owned()));
             }
             connected => connected?,

@@ -1,7 +1,7 @@
 //! The errors of tools. A model reads them, so they say which tool or argument helps.
 
 use rmcp::model::{ContentBlock, IntoContents};
-use sandkeeper_client::ClientError;
+use sandkeeper_client::{ClientError, Reason};
 
 /// The text of a failed tool call.
 #[derive(Debug)]
@@ -16,22 +16,22 @@ impl ToolError {
 
 impl From<ClientError> for ToolError {
     fn from(error: ClientError) -> Self {
-        let advice = match error.reason() {
-            Some("SANDBOX_NOT_FOUND") => "It may have expired. Call list_sandboxes or create_sandbox.",
-            Some("TEMPLATE_NOT_FOUND") => "Call list_templates to see which templates exist.",
-            Some("NAME_TAKEN") => "Use that sandbox, or omit `name` to get a new one.",
-            Some("NOT_RUNNING") => {
+        let advice = match error.known_reason() {
+            Reason::SandboxNotFound => "It may have expired. Call list_sandboxes or create_sandbox.",
+            Reason::TemplateNotFound => "Call list_templates to see which templates exist.",
+            Reason::NameTaken => "Use that sandbox, or omit `name` to get a new one.",
+            Reason::NotRunning => {
                 "Only a running sandbox can be used. Call list_sandboxes or create_sandbox."
             }
-            Some("NO_CAPACITY")
+            Reason::NoCapacity
                 if error.refusal().is_some_and(|refusal| refusal.missing_capability().is_some()) =>
             {
                 "Do not retry with the same options. Tell the user what the cluster lacks."
             }
-            Some("NO_CAPACITY" | "QUOTA_EXCEEDED") => {
+            Reason::NoCapacity | Reason::QuotaExceeded => {
                 "Terminate a sandbox that you created and no longer need, or tell the user."
             }
-            Some("PERMISSION_DENIED" | "UNAUTHENTICATED") => {
+            Reason::PermissionDenied | Reason::Unauthenticated => {
                 "Do not retry. Tell the user that this server's token does not allow the call."
             }
             _ if error.may_have_taken_effect() => {

@@ -4,11 +4,10 @@
 use std::io;
 
 use axum::extract::Request;
-use axum::http::StatusCode;
 use axum::http::header::CONTENT_TYPE;
 use axum::response::{IntoResponse, Response};
 use sandkeeper_async::try_blocking;
-use sandkeeper_client::{Client, v1};
+use sandkeeper_client::{Client, Reason, v1};
 
 use super::request::JobRequest;
 use super::response::Job;
@@ -92,7 +91,7 @@ async fn blocking<T: Send + 'static>(
 }
 
 fn internal(error: impl std::fmt::Display) -> ApiError {
-    ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, "INTERNAL", format!("cannot convert the job: {error}"))
+    ApiError::new(Reason::Internal, format!("cannot convert the job: {error}"))
 }
 
 #[cfg(test)]

@@ -13,7 +13,7 @@ pub(crate) mod wait;
 use axum::extract::{Request, State};
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
-use sandkeeper_client::{Client, v1};
+use sandkeeper_client::{Client, Reason, v1};
 use serde::Deserialize;
 use uuid::Uuid;
 
@@ -159,7 +159,7 @@ async fn get_job(
     let mut job = find(&caller, id).await?;
     if let Some(namespace) = query.namespace.filter(|namespace| *namespace != job.namespace) {
         let message = format!("job {} was not found in namespace {namespace}", job.job_id);
-        return Err(ApiError::new(StatusCode::NOT_FOUND, "JOB_NOT_FOUND", message));
+        return Err(ApiError::new(Reason::JobNotFound, message));
     }
     let client = caller.lasting_client(&gateway);
     if query.wait {

@@ -10,7 +10,7 @@ use axum::response::Response;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use sandkeeper_async::try_blocking;
-use sandkeeper_client::{ClientError, Code, v1, versions};
+use sandkeeper_client::{ClientError, Code, Reason, v1, versions};
 use serde_json::{Map, Value, json};
 use uuid::Uuid;
 
@@ -119,23 +119,22 @@ async fn submit(
 
 fn explain(call: &Call, key: &str, error: ClientError) -> ApiError {
     let is_unconfirmed = error.may_have_taken_effect();
-    let is_permanent = error.refusal().is_some_and(|refusal| refusal.details.contains_key("permanent"));
     let error = ApiError::from(error);
     let (template, namespace) = (&call.config().template, call.caller.namespace());
-    let message = match error.reason.as_str() {
-        "TEMPLATE_NOT_FOUND" if template.contains('/') => {
+    let message = match error.reason {
+        Reason::TemplateNotFound if template.contains('/') => {
             format!(
                 "there is no template {template}; create and share it, or change `judge0_template` on the gateway"
             )
         }
-        "TEMPLATE_NOT_FOUND" => format!(
+        Reason::TemplateNotFound => format!(
             "namespace {namespace} has no template {template}; run `sandkeeper template install judge -n {namespace}`, \
              or change `judge0_template` on the gateway"
         ),
-        "QUOTA_EXCEEDED" if is_permanent => {
+        Reason::QuotaExceeded if error.is_permanent_limit() => {
             return ApiError { status: StatusCode::UNPROCESSABLE_ENTITY, retry_after: None, ..error };
         }
-        "TOO_MANY_JOBS" | "QUOTA_EXCEEDED" => format!("queue is full: {}", error.message),
+        Reason::TooManyJobs | Reason::QuotaExceeded => format!("queue is full: {}", error.message),
         _ if is_unconfirmed => format!(
             "the cluster did not confirm the submission, which may still run; to learn its token, repeat the request \
              with `Idempotency-Key: {key}`"

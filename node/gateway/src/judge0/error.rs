@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use axum::Json;
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
-use sandkeeper_client::ClientError;
+use sandkeeper_client::{ClientError, Reason};
 use serde_json::{Value, json};
 
 use crate::error::ApiError;
@@ -24,7 +24,7 @@ impl Error {
     }
 
     pub(super) fn new(status: StatusCode, message: impl Into<String>) -> Self {
-        ApiError::new(status, "", message).into()
+        ApiError::with_status(status, Reason::Unknown, message).into()
     }
 
     pub(super) fn bad_request(message: impl Into<String>) -> Self {

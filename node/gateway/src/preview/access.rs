@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::http::StatusCode;
-use sandkeeper_client::{Client, v1};
+use sandkeeper_client::{Client, Reason, v1};
 use sandkeeper_transport::shares::Claim;
 use url::Origin;
 
@@ -196,7 +196,7 @@ impl Gatekeeper {
             None if cookie.is_some() => {
                 let message = "this preview is private, and its cookie does not apply to requests from other origins; its owner \
                      can allow one with `sandkeeper update --preview-origin`";
-                Err(ApiError::new(StatusCode::FORBIDDEN, "CROSS_ORIGIN_REQUEST", message))
+                Err(ApiError::new(Reason::CrossOriginRequest, message))
             }
             None => Err(denied),
         }
@@ -260,12 +260,25 @@ impl Gatekeeper {
             let listed = sandbox.labels.get(PUBLIC_PORTS_LABEL).map_or("", String::as_str);
             let public_ports = listed.split(',').filter_map(|port| port.trim().parse().ok()).collect();
             let origins = sharing::origins(sandbox.labels.get(sharing::LABEL).map_or("", String::as_str));
-            let has_public_traffic = self.gateway.config().allow_public_traffic
-                && sandbox.labels.get(PUBLIC_TRAFFIC_LABEL).is_some_and(|value| value == "true");
+            let has_public_traffic = has_public_traffic(&self.gateway, &sandbox).await;
             Ok(Some(Arc::new(Exposure { destination, public_ports, has_public_traffic, origins })))
         };
         self.exposures.get_or(sandbox_id, read).await
     }
+}
+
+/// Whether all ports of a sandbox are public. Any user can set the label, so the gateway or the quota must allow it.
+async fn has_public_traffic(gateway: &Gateway, sandbox: &v1::Sandbox) -> bool {
+    asks_for_public_traffic(sandbox) && allows_public_traffic(gateway, &sandbox.namespace).await
+}
+
+pub(crate) fn asks_for_public_traffic(sandbox: &v1::Sandbox) -> bool {
+    sandbox.labels.get(PUBLIC_TRAFFIC_LABEL).is_some_and(|value| value == "true")
+}
+
+/// Whether an operator has allowed public traffic, for the gateway or for the namespace.
+pub(crate) async fn allows_public_traffic(gateway: &Gateway, namespace: &str) -> bool {
+    gateway.config().allow_public_traffic || Box::pin(gateway.rules(namespace)).await.public_traffic()
 }
 
 /// The response for a private port and for a missing sandbox alike. The status is E2B's.
@@ -274,5 +287,5 @@ fn private() -> ApiError {
         "this preview is private or does not exist; open its link with ?{LINK_PARAMETER}=, or send its preview token in \
          the header {TOKEN_HEADER}"
     );
-    ApiError::new(StatusCode::FORBIDDEN, "PREVIEW_PRIVATE", message)
+    ApiError::new(Reason::PreviewPrivate, message)
 }

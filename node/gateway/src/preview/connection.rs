@@ -13,7 +13,7 @@ use hyper::client::conn::http1::{Builder, SendRequest};
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
-use sandkeeper_client::{CellReport, ClientError, PortReader, PortWriter, v1};
+use sandkeeper_client::{CellReport, ClientError, PortReader, PortWriter, Reason, v1};
 use tokio::io::{DuplexStream, copy_bidirectional};
 use tokio::sync::{Notify, OwnedSemaphorePermit, mpsc};
 use tokio::time::{Instant, sleep, timeout};
@@ -74,8 +74,10 @@ impl Connection {
         let from_sandbox =
             from_sandbox.take_while(|chunk| ready(!chunk.as_ref().is_ok_and(Bytes::is_empty))).boxed();
         let io = TokioIo::new(tokio::io::join(StreamReader::new(from_sandbox), to_sandbox));
-        let (mut sender, driver) =
-            http().handshake(io).await.map_err(|error| bad_gateway("BAD_RESPONSE", error.to_string()))?;
+        let (mut sender, driver) = http()
+            .handshake(io)
+            .await
+            .map_err(|error| bad_gateway(Reason::BadResponse, error.to_string()))?;
         // Its errors reach the request or the response's body.
         gateway.tasks().spawn(driver.with_upgrades());
 
@@ -146,7 +148,7 @@ pub(super) fn no_response(port: u16, error: &hyper::Error) -> ApiError {
     } else {
         format!("no valid HTTP/1.1 response: {error}")
     };
-    bad_gateway("BAD_RESPONSE", format!("port {port} sent {problem}"))
+    bad_gateway(Reason::BadResponse, format!("port {port} sent {problem}"))
 }
 
 async fn linger_after(event: impl Future<Output = ()>) {
@@ -216,7 +218,7 @@ async fn dial(permit: &Permit) -> Result<(PortWriter, PortReader), ClientError> 
     loop {
         let refused =
             match wake::retrying(client, id, || client.forward_port(by_id(id), permit.key.port)).await {
-                Err(error) if error.reason() == Some("CONNECTION_REFUSED") => error,
+                Err(error) if error.is(Reason::ConnectionRefused) => error,
                 result => return result,
             };
         if listens_by.is_none() {
@@ -240,10 +242,10 @@ fn time_to_listen(sandbox: &v1::Sandbox) -> Duration {
 /// The caller is already authorized, so the only possible client error is a missing grant.
 fn explain(error: ClientError, port: u16) -> ApiError {
     let error = ApiError::from(error);
-    match error.reason.as_str() {
-        "PERMISSION_DENIED" => error,
-        "CONNECTION_REFUSED" => bad_gateway(
-            "CONNECTION_REFUSED",
+    match error.reason {
+        Reason::PermissionDenied => error,
+        Reason::ConnectionRefused => bad_gateway(
+            Reason::ConnectionRefused,
             format!(
                 "the sandbox is running, but nothing listens on port {port}; start a server on that port"
             ),
@@ -258,6 +260,6 @@ fn explain(error: ClientError, port: u16) -> ApiError {
     }
 }
 
-pub(super) fn bad_gateway(reason: &str, message: impl Into<String>) -> ApiError {
-    ApiError::new(StatusCode::BAD_GATEWAY, reason, message)
+pub(super) fn bad_gateway(reason: Reason, message: impl Into<String>) -> ApiError {
+    ApiError::with_status(StatusCode::BAD_GATEWAY, reason, message)
 }

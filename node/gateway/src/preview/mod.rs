@@ -19,9 +19,10 @@ use axum::extract::Request;
 use axum::http::{HeaderValue, Method, StatusCode, Uri};
 use axum::response::{IntoResponse, Response};
 use hyper::body::Incoming;
+use sandkeeper_client::Reason;
 
-pub(crate) use self::access::PUBLIC_TRAFFIC_LABEL;
 use self::access::{Gatekeeper, Permit};
+pub(crate) use self::access::{PUBLIC_TRAFFIC_LABEL, allows_public_traffic, asks_for_public_traffic};
 use self::cells::Cell;
 use self::connection::{Connection, bad_gateway, no_response};
 use self::credentials::Credentials;
@@ -98,7 +99,7 @@ impl Previews {
         let (mut head, body) = request.into_parts();
         if head.method == Method::CONNECT {
             let message = "previews do not support CONNECT; open a WebSocket over HTTP/1.1";
-            return Err(ApiError::new(StatusCode::METHOD_NOT_ALLOWED, "METHOD_NOT_ALLOWED", message));
+            return Err(ApiError::new(Reason::MethodNotAllowed, message));
         }
         let origin = Origin::of(&head, self.gateway.config().https, addressed.by_host)?;
         let mut credentials = Credentials::take(&mut head, &origin)?;
@@ -139,7 +140,7 @@ impl Previews {
         let Sent { connection, mut response, cell } = match self.send(&pool, &permit, request, code).await {
             Err(error)
                 if is_for_interpreter
-                    && matches!(&*error.reason, "CONNECTION_REFUSED" | "DENIED_IN_SANDBOX") =>
+                    && matches!(error.reason, Reason::ConnectionRefused | Reason::DeniedInSandbox) =>
             {
                 return Err(no_interpreter());
             }
@@ -159,7 +160,7 @@ impl Previews {
                 Ok(response.map(|_| Body::empty()))
             }
             None if switches => {
-                Err(bad_gateway("BAD_RESPONSE", "the application switched protocols unasked"))
+                Err(bad_gateway(Reason::BadResponse, "the application switched protocols unasked"))
             }
             _ => {
                 let status = response.status();
@@ -209,5 +210,5 @@ fn no_interpreter() -> ApiError {
          code-interpreter-v1`, and create the sandbox from that template; if it has that template, its server is \
          restarting, so try again"
     );
-    ApiError::new(StatusCode::NOT_IMPLEMENTED, "NO_INTERPRETER", message)
+    ApiError::new(Reason::NoInterpreter, message)
 }

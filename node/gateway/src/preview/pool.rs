@@ -15,6 +15,7 @@ use axum::body::Body;
 use http_body_util::BodyExt;
 use hyper::body::Incoming;
 use parking_lot::Mutex;
+use sandkeeper_client::Reason;
 use sandkeeper_transport::shares::Claim;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 use tokio::time::{Instant, sleep_until, timeout_at};
@@ -96,7 +97,7 @@ impl Limit {
 
     fn full(&self) -> ApiError {
         let remedy = "close some, or raise `preview_connections` on the gateway";
-        ApiError::limit("TOO_MANY_CONNECTIONS", format!("{} at this gateway; {remedy}", self.reached))
+        ApiError::limit(Reason::TooManyConnections, format!("{} at this gateway; {remedy}", self.reached))
     }
 }
 

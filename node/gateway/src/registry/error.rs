@@ -4,7 +4,7 @@ use axum::body::Body;
 use axum::http::header::WWW_AUTHENTICATE;
 use axum::http::{HeaderValue, StatusCode};
 use axum::response::{IntoResponse, Response};
-use sandkeeper_client::ClientError;
+use sandkeeper_client::{ClientError, Reason};
 use serde_json::json;
 
 use crate::error::ApiError;
@@ -17,7 +17,8 @@ pub(super) struct RegistryError {
 
 impl RegistryError {
     pub(super) fn new(status: StatusCode, code: &'static str, message: impl Into<String>) -> Self {
-        Self { code, cause: Box::new(ApiError::new(status, code, message)) }
+        let cause = ApiError::with_status(status, Reason::Unknown, message);
+        Self { code, cause: Box::new(ApiError { unknown_reason: Some(code.into()), ..cause }) }
     }
 
     pub(super) fn invalid(code: &'static str, message: impl Into<String>) -> Self {
@@ -38,19 +39,19 @@ impl RegistryError {
 impl From<ApiError> for RegistryError {
     fn from(mut cause: ApiError) -> Self {
         // Clients retry after 429, which does not help here.
-        if cause.reason == "QUOTA_EXCEEDED" {
+        if cause.reason == Reason::QuotaExceeded {
             cause.status = StatusCode::FORBIDDEN;
         }
-        let code = match (cause.status.as_u16(), cause.reason.as_str()) {
-            (_, "BLOB_MISMATCH") => "DIGEST_INVALID",
-            (_, "BLOB_NOT_FOUND") => "BLOB_UNKNOWN",
-            (_, "IMAGE_NOT_FOUND") => "MANIFEST_UNKNOWN",
+        let code = match (cause.status.as_u16(), cause.reason) {
+            (_, Reason::BlobMismatch) => "DIGEST_INVALID",
+            (_, Reason::BlobNotFound) => "BLOB_UNKNOWN",
+            (_, Reason::ImageNotFound) => "MANIFEST_UNKNOWN",
             (401, _) => "UNAUTHORIZED",
             (403 | 409, _) => "DENIED",
             (408, _) => "BLOB_UPLOAD_INVALID",
             (413 | 416, _) => "SIZE_INVALID",
             (429, _) => "TOOMANYREQUESTS",
-            (502.., _) => "UNAVAILABLE",
+            (502.., _) => Reason::Unavailable.name(),
             _ => "UNSUPPORTED",
         };
         Self { code, cause: Box::new(cause) }

@@ -9,10 +9,11 @@ mod request;
 mod uploads;
 
 use axum::Router;
-use axum::http::{HeaderValue, Method, StatusCode, Uri};
+use axum::http::{HeaderValue, Method, Uri};
 use axum::middleware::map_response;
 use axum::response::Response;
 use axum::routing::{get, post};
+use sandkeeper_client::Reason;
 
 use self::error::RegistryError;
 use self::request::Login;
@@ -55,7 +56,7 @@ pub(crate) fn routable(uri: &Uri) -> Option<Uri> {
 
 async fn unsupported(method: Method) -> RegistryError {
     let message = format!("this route of the registry does not support the method {method}");
-    ApiError::new(StatusCode::METHOD_NOT_ALLOWED, "METHOD_NOT_ALLOWED", message).into()
+    ApiError::new(Reason::MethodNotAllowed, message).into()
 }
 
 async fn with_version(mut response: Response) -> Response {

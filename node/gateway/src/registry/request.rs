@@ -1,19 +1,17 @@
 //! Who calls the registry, and about what.
 
 use axum::extract::FromRequestParts;
-use axum::http::header::{AUTHORIZATION, LOCATION, ORIGIN};
+use axum::http::StatusCode;
+use axum::http::header::LOCATION;
 use axum::http::request::Parts;
-use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse, Response};
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
 use sandkeeper_client::{Client, v1};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
 use super::error::RegistryError;
 use crate::admission::{Admission, claim_of};
-use crate::auth::{Caller, header, presented_token};
+use crate::auth::{Caller, basic_token, presented_token};
 use crate::error::ApiError;
 use crate::extract::{Path, parse_query};
 use crate::gateway::Gateway;
@@ -28,7 +26,7 @@ impl FromRequestParts<Gateway> for Login {
     type Rejection = RegistryError;
 
     async fn from_request_parts(parts: &mut Parts, gateway: &Gateway) -> Result<Self, RegistryError> {
-        let password = password(&parts.headers);
+        let password = basic_token(&parts.headers);
         let token = presented_token(&parts.headers).or(password.as_deref()).ok_or_else(|| {
             ApiError::unauthenticated("log in with any user name, and a token of the cluster as the password")
         })?;
@@ -36,16 +34,6 @@ impl FromRequestParts<Gateway> for Login {
         Admission::of(&parts.extensions).admit(claim_of(&caller.identity))?;
         Ok(Self(caller))
     }
-}
-
-/// A browser adds a remembered password to the requests of any page, so it does not count together with `Origin`.
-fn password(headers: &HeaderMap) -> Option<String> {
-    let (scheme, encoded) = header(headers, AUTHORIZATION.as_str())?.split_once(' ')?;
-    if !scheme.eq_ignore_ascii_case("basic") || headers.contains_key(ORIGIN) {
-        return None;
-    }
-    let login = String::from_utf8(STANDARD.decode(encoded.trim()).ok()?).ok()?;
-    Some(login.split_once(':')?.1.to_owned()).filter(|password| !password.is_empty())
 }
 
 /// An authenticated request about a repository.

@@ -4,9 +4,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use axum::extract::State;
-use axum::http::StatusCode;
 use axum::response::Response;
-use sandkeeper_client::{ExecEvent, ExecTask, v1};
+use sandkeeper_client::{ExecEvent, ExecTask, Reason, v1};
 use serde::{Deserialize, Serialize};
 
 #[cfg(test)]
@@ -107,7 +106,7 @@ async fn run_command(
     let result =
         tokio::time::timeout(timeout.0 + KILL_ALLOWANCE, collect(running, limit, encoding, &admission)).await;
     let message = "the sandbox did not end the command at its timeout; it may be suspended";
-    result.map_err(|_| ApiError::new(StatusCode::CONFLICT, "EXEC_BROKEN", message))?.map(Json)
+    result.map_err(|_| ApiError::new(Reason::ExecBroken, message))?.map(Json)
 }
 
 async fn collect(

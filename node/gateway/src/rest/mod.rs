@@ -25,6 +25,7 @@ mod options;
 mod output;
 mod previews;
 mod processes;
+mod quotas;
 mod sandbox;
 mod sandboxes;
 mod secrets;
@@ -68,6 +69,7 @@ fn operations(others: Vec<Operation>) -> Vec<Operation> {
         builds::routes(),
         events::routes(),
         namespaces::routes(),
+        quotas::routes(),
         fleet::routes(),
         cluster::routes(),
         others,

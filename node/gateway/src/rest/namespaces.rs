@@ -7,6 +7,7 @@ use super::call::Call;
 #[cfg(test)]
 use super::call::Namespace;
 use super::operation::{Operation, operations};
+use super::quotas::Quota;
 use super::values::{Time, all};
 use crate::auth::Caller;
 use crate::error::ApiError;
@@ -14,74 +15,6 @@ use crate::extract::{Json, Query};
 
 pub(super) fn routes() -> Vec<Operation> {
     operations![list_namespaces, get_usage]
-}
-
-/// A total of a namespace.
-#[derive(Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
-struct QuotaTotal {
-    used: u64,
-    /// Null means unlimited.
-    limit: Option<u64>,
-}
-
-/// Amounts for one sandbox. Null means that the quota sets none.
-#[derive(Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
-struct SandboxAmounts {
-    cpu_millis: Option<u64>,
-    memory_bytes: Option<u64>,
-    disk_bytes: Option<u64>,
-    /// The lifetime in seconds.
-    ttl: Option<u64>,
-}
-
-impl From<Option<v1::SandboxAmounts>> for SandboxAmounts {
-    fn from(wire: Option<v1::SandboxAmounts>) -> Self {
-        let v1::SandboxAmounts { cpu_millis, memory_bytes, disk_bytes, ttl_seconds } =
-            wire.unwrap_or_default();
-        Self { cpu_millis, memory_bytes, disk_bytes, ttl: ttl_seconds }
-    }
-}
-
-#[derive(Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
-struct Quota {
-    /// The namespace has no quota of its own, and this is the default quota.
-    inherited: bool,
-    sandboxes: QuotaTotal,
-    cpu_millis: QuotaTotal,
-    memory_bytes: QuotaTotal,
-    storage_bytes: QuotaTotal,
-    /// What a sandbox gets if it sets no amount. A default that is null is the maximum.
-    defaults: SandboxAmounts,
-    max: SandboxAmounts,
-    /// The runtime class of every sandbox. Empty allows any.
-    runtime_class: String,
-    /// The lifetimes stop a sandbox that has a home or a disk, instead of terminating it.
-    stop_on_expiry: bool,
-    /// The most disk space that a build may use on its agent.
-    max_build_disk_bytes: Option<u64>,
-}
-
-impl From<v1::Quota> for Quota {
-    fn from(wire: v1::Quota) -> Self {
-        let (used, limits) = (wire.used.unwrap_or_default(), wire.limits.unwrap_or_default());
-        let v1::SandboxRules { defaults, max, runtime_class, stop_on_expiry, max_build_disk_bytes } =
-            wire.rules.unwrap_or_default();
-        Self {
-            inherited: wire.inherited,
-            sandboxes: QuotaTotal { used: used.sandboxes, limit: limits.sandboxes },
-            cpu_millis: QuotaTotal { used: used.cpu_millis, limit: limits.cpu_millis },
-            memory_bytes: QuotaTotal { used: used.memory_bytes, limit: limits.memory_bytes },
-            storage_bytes: QuotaTotal { used: used.storage_bytes, limit: limits.storage_bytes },
-            defaults: defaults.into(),
-            max: max.into(),
-            runtime_class,
-            stop_on_expiry: stop_on_expiry.unwrap_or_default(),
-            max_build_disk_bytes,
-        }
-    }
 }
 
 #[derive(Serialize)]

@@ -7,8 +7,8 @@ use axum::body::Bytes;
 use axum::extract::State;
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::Response;
-use sandkeeper_client::v1;
 use sandkeeper_client::v1::exec_input::Input;
+use sandkeeper_client::{Reason, v1};
 use serde::{Deserialize, Serialize};
 
 #[cfg(test)]
@@ -197,7 +197,7 @@ async fn send_process_input(
     let data = request.encoding.decode(request.data);
     let data = data.map_err(|error| ApiError::invalid("data", format!("is not base64: {error}")))?;
     let resize = request.terminal.map(|size| Input::Resize(size.into()));
-    let conflict = |message: &str| ApiError::new(StatusCode::CONFLICT, "INVALID_OPERATION", message);
+    let conflict = |message: &str| ApiError::new(Reason::InvalidOperation, message);
     let task = v1::AttachTask { process: Some(process_ref(process)), offset: None };
     for input in resize.into_iter().chain((!data.is_empty()).then(|| Input::Stdin(data.into()))) {
         let exec = call.client().attach_process(call.sandbox(sandbox.clone()), task.clone()).await?;

@@ -7,7 +7,7 @@ use aws_lc_rs::digest::{SHA256, digest};
 use axum::http::StatusCode;
 use sandkeeper_client::{ClientError, v1};
 use serde::de::value::StrDeserializer;
-use serde::{Deserialize, Deserializer, Serialize};
+use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 #[cfg(test)]
@@ -16,7 +16,7 @@ use super::call::{Call, is_id};
 use super::operation::{Operation, operations};
 use super::sandbox::{Phase, Sandbox};
 use super::spec::{Egress, FailurePolicy, SandboxSpec};
-use super::values::{Time, all, items, mask};
+use super::values::{Time, all, items, mask, present};
 use crate::error::ApiError;
 use crate::extract::{IdempotencyKey, Json, Path, Seconds};
 
@@ -201,10 +201,6 @@ struct OptionsUpdate {
     egress_deny: Option<Vec<String>>,
     /// The sandbox must have been created with `egress_headers` or `egress_intercept`.
     egress_headers: Option<Vec<String>>,
-}
-
-fn present<'de, D: Deserializer<'de>, T: Deserialize<'de>>(deserializer: D) -> Result<Option<T>, D::Error> {
-    T::deserialize(deserializer).map(Some)
 }
 
 /// Update a sandbox

@@ -3,10 +3,10 @@
 use std::convert::Infallible;
 use std::pin::pin;
 
-use axum::http::StatusCode;
 use axum::response::sse::{Event, KeepAlive, Sse};
 use axum::response::{IntoResponse, Response};
 use futures::{Stream, StreamExt};
+use sandkeeper_client::Reason;
 use serde::Serialize;
 
 use crate::error::{ApiError, ErrorBody};
@@ -38,7 +38,7 @@ pub(super) fn respond(
 }
 
 fn shutting_down() -> ApiError {
-    ApiError::new(StatusCode::SERVICE_UNAVAILABLE, "SHUTTING_DOWN", "the gateway is shutting down")
+    ApiError::new(Reason::ShuttingDown, "the gateway is shutting down")
 }
 
 /// An event whose data is JSON.

@@ -90,3 +90,10 @@ pub(super) fn mask(fields: &[(&str, bool)]) -> Result<prost_types::FieldMask, Ap
     }
     Ok(prost_types::FieldMask { paths })
 }
+
+/// Tells a field that is `null` from one that is absent.
+pub(super) fn present<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
+    deserializer: D,
+) -> Result<Option<T>, D::Error> {
+    T::deserialize(deserializer).map(Some)
+}

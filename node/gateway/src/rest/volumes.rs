@@ -1,7 +1,7 @@
 //! Volumes and their snapshots.
 
 use axum::http::StatusCode;
-use sandkeeper_client::v1;
+use sandkeeper_client::{Reason, v1};
 use serde::{Deserialize, Serialize};
 
 #[cfg(test)]
@@ -282,7 +282,7 @@ async fn get_snapshot(call: Call, Path(snapshot): Path<String>) -> Result<Json<S
     let request =
         v1::ListVolumeSnapshotsRequest { namespace: call.namespace, name: snapshot, ..Default::default() };
     let found = call.caller.client.list_volume_snapshots(request).await?.snapshots.pop();
-    Ok(Json(found.ok_or_else(|| ApiError::new(StatusCode::NOT_FOUND, "SNAPSHOT_NOT_FOUND", message))?.into()))
+    Ok(Json(found.ok_or_else(|| ApiError::new(Reason::SnapshotNotFound, message))?.into()))
 }
 
 /// Delete a snapshot from which no existing volume was created

@@ -21,6 +21,7 @@ use hyper::body::Incoming;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto::Builder;
+use sandkeeper_client::Reason;
 use sandkeeper_transport::tls::HttpsCertificate;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpListener;
@@ -127,7 +128,7 @@ impl Server {
         let refused = Connections::new(limit.div_ceil(CONNECTIONS_PER_REFUSAL));
         let message =
             format!("the limit of {limit} connections of this gateway is reached; close some, or {remedy}");
-        let full = ApiError::limit("TOO_MANY_CONNECTIONS", message);
+        let full = ApiError::limit(Reason::TooManyConnections, message);
         let mut incoming = sandkeeper_transport::incoming(listener).with_keepalive(Some(TCP_KEEPALIVE));
         while let Some(accepted) = incoming.next().await {
             let stream = match accepted {

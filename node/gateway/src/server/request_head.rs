@@ -5,8 +5,9 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
-use axum::http::{Request, StatusCode, Version};
+use axum::http::{Request, Version};
 use bytes::{Buf as _, Bytes};
+use sandkeeper_client::Reason;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use super::connections::Connection;
@@ -24,7 +25,7 @@ fn too_large() -> ApiError {
         "the request's URL and headers exceed the fixed limits of {MAX_BYTES} bytes and {MAX_HEADERS} headers; shorten \
          them, or delete this site's cookies"
     );
-    ApiError::new(StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE, "HEADERS_TOO_LARGE", message)
+    ApiError::new(Reason::HeadersTooLarge, message)
 }
 
 /// The error for an HTTP/2 request that exceeds the limit.

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use parking_lot::Mutex;
-use sandkeeper_client::{Client, v1};
+use sandkeeper_client::{Client, Reason, v1};
 use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
 
@@ -39,9 +39,9 @@ struct Held {
 }
 
 /// Restarts the idle count of a running sandbox. The error's reason says why it has failed.
-pub(super) async fn touch(client: &Client, target: v1::SandboxRef) -> Result<(), Option<String>> {
+pub(super) async fn touch(client: &Client, target: v1::SandboxRef) -> Result<(), Reason> {
     let listed = client.with_deadline(TOUCH_DEADLINE).list_processes(target).await;
-    listed.map(drop).map_err(|error| error.reason().map(str::to_owned))
+    listed.map(drop).map_err(|error| error.known_reason())
 }
 
 impl Awake {
@@ -82,14 +82,14 @@ impl Awake {
 
     async fn renew(&self, client: &Client, target: v1::SandboxRef) {
         let sandbox_id = target.sandbox_id.clone();
-        match touch(client, target).await.err().flatten().as_deref() {
+        match touch(client, target).await {
             // A touch came too late. A box that somebody suspended or stopped is left alone.
-            Some("NOT_RUNNING") => {
+            Err(Reason::NotRunning) => {
                 if let Ok(Err(error)) = timeout(TOUCH_DEADLINE, wake(client, &sandbox_id)).await {
                     tracing::debug!(sandbox_id, %error, "cannot wake a box that has a connection");
                 }
             }
-            Some("SANDBOX_NOT_FOUND") => drop(self.held.lock().remove(&sandbox_id)),
+            Err(Reason::SandboxNotFound) => drop(self.held.lock().remove(&sandbox_id)),
             _ => {}
         }
     }

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use sandkeeper_client::{Client, ClientError, Code, v1};
+use sandkeeper_client::{Client, ClientError, Code, Reason, v1};
 
 use super::commands::BoxName;
 use super::config::SshConfig;
@@ -166,14 +166,14 @@ impl Boxes {
         };
         match self.client.with_deadline(deadline).create(request).await {
             Ok(created) => Ok(created.sandbox),
-            Err(error) => match error.reason() {
-                Some("NAME_TAKEN" | "NOT_RUNNING_YET" | "AGENT_LOST") => Ok(None),
-                Some("TEMPLATE_NOT_FOUND") => Err(BoxError::Other(format!(
+            Err(error) => match error.known_reason() {
+                Reason::NameTaken | Reason::NotRunningYet | Reason::AgentLost => Ok(None),
+                Reason::TemplateNotFound => Err(BoxError::Other(format!(
                     "cannot create box {name}: the template {1} does not exist yet; ask the operator to run \
                      `sandkeeper template create {1} -n {0}`",
                     template.namespace, template.name
                 ))),
-                Some("QUOTA_EXCEEDED") => Err(BoxError::Other(format!(
+                Reason::QuotaExceeded => Err(BoxError::Other(format!(
                     "cannot create box {name}: {}; `remove NAME` deletes a box",
                     describe(&error)
                 ))),

@@ -2,7 +2,7 @@
 
 use russh::server::{ChannelOpenHandle, Msg};
 use russh::{Channel, ChannelOpenFailure};
-use sandkeeper_client::{Client, ClientError, PortReader, PortWriter, v1};
+use sandkeeper_client::{Client, ClientError, PortReader, PortWriter, Reason, v1};
 use tokio_util::sync::CancellationToken;
 
 use super::boxes::{BoxError, reference};
@@ -47,7 +47,7 @@ impl Destination {
     fn failure(&self, error: &BoxError) -> ChannelOpenFailure {
         let reason = plain(&error.to_string());
         match (self, error) {
-            (Self::Port { .. }, BoxError::Cluster(error)) if error.reason() == Some("DENIED_IN_SANDBOX") => {
+            (Self::Port { .. }, BoxError::Cluster(error)) if error.is(Reason::DeniedInSandbox) => {
                 prohibited(format!("forwarding reaches only your own box: {reason}"))
             }
             _ => ChannelOpenFailure::Other { code: CONNECT_FAILED, reason },

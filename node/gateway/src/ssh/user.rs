@@ -8,7 +8,7 @@ use std::time::Duration;
 use russh::Channel;
 use russh::server::{Handle, Msg};
 use sandkeeper_client::v1::Phase;
-use sandkeeper_client::{ClientError, v1};
+use sandkeeper_client::{ClientError, Reason, v1};
 use tokio::time::sleep;
 
 use super::awake::{Awake, touch};
@@ -137,9 +137,7 @@ impl User {
             };
             let target = Target { client: self.boxes().client().clone(), sandbox: reference(&sandbox) };
             match Box::pin(session.run(&target, request)).await {
-                Err(error) if error.reason() == Some("NOT_RUNNING") && attempt < WAKE_ATTEMPTS => {
-                    attempt += 1
-                }
+                Err(error) if error.is(Reason::NotRunning) && attempt < WAKE_ATTEMPTS => attempt += 1,
                 ran => return Ok(ran.map(|()| None)?),
             }
             sleep(WAKE_PAUSE).await;
@@ -197,9 +195,7 @@ impl User {
         let mut attempt = 1;
         loop {
             match call(start.run().await?).await {
-                Err(error) if error.reason() == Some("NOT_RUNNING") && attempt < WAKE_ATTEMPTS => {
-                    attempt += 1
-                }
+                Err(error) if error.is(Reason::NotRunning) && attempt < WAKE_ATTEMPTS => attempt += 1,
                 called => return Ok(called?),
             }
             sleep(WAKE_PAUSE).await;

@@ -8,7 +8,7 @@ use axum::http::{HeaderMap, StatusCode};
 use axum::response::{AppendHeaders, IntoResponse, Response};
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _};
-use sandkeeper_client::{Client, UploadError, v1};
+use sandkeeper_client::{Client, Reason, UploadError, v1};
 
 use super::download::{OPAQUE, Source, stream};
 use super::range::requested_range;
@@ -44,7 +44,7 @@ pub(crate) async fn download_blob(
     let Range { start, end } = range.clone().unwrap_or(0..size);
     if range.is_some() && start >= end {
         let message = format!("the range is outside the blob, which has {size} bytes");
-        return Err(ApiError::new(StatusCode::RANGE_NOT_SATISFIABLE, "RANGE_INVALID", message));
+        return Err(ApiError::with_status(StatusCode::RANGE_NOT_SATISFIABLE, Reason::RangeInvalid, message));
     }
     if start > 0 {
         drop(blob);

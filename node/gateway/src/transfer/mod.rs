@@ -7,7 +7,7 @@ mod upload;
 
 use std::time::Duration;
 
-use axum::http::StatusCode;
+use sandkeeper_client::Reason;
 
 pub(crate) use self::blob::{download_blob, upload_blob};
 pub(crate) use self::download::{OPAQUE, download};
@@ -22,5 +22,5 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 
 fn sandbox_stalled() -> ApiError {
     let message = "the sandbox has stopped transferring the file; it may be suspended or overloaded";
-    ApiError::new(StatusCode::GATEWAY_TIMEOUT, "DEADLINE_EXCEEDED", message)
+    ApiError::new(Reason::DeadlineExceeded, message)
 }

@@ -7,6 +7,7 @@ use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use sandkeeper_client::FileReader;
+use sandkeeper_client::Reason;
 
 use super::download::{OPAQUE, Source, disposition, rest_of, stream};
 use crate::auth::header;
@@ -30,7 +31,7 @@ pub(crate) fn requested_range(headers: &HeaderMap, size: u64) -> Option<Range<u6
 /// The response to a range outside a file of this size.
 pub(crate) fn unsatisfiable(size: u64) -> Response {
     let message = format!("the range is outside the file, which has {size} bytes");
-    let error = ApiError::new(StatusCode::RANGE_NOT_SATISFIABLE, "RANGE_INVALID", message);
+    let error = ApiError::with_status(StatusCode::RANGE_NOT_SATISFIABLE, Reason::RangeInvalid, message);
     ([(CONTENT_RANGE, format!("bytes */{size}"))], error).into_response()
 }
 

@@ -6,13 +6,13 @@ use std::pin::pin;
 use std::time::Duration;
 
 use axum::body::Body;
+use axum::http::HeaderMap;
 use axum::http::header::{CONTENT_ENCODING, CONTENT_LENGTH};
-use axum::http::{HeaderMap, StatusCode};
 use bytes::{Buf as _, Bytes, BytesMut};
 use flate2::write::MultiGzDecoder;
 use futures::stream::BoxStream;
 use futures::{Stream, StreamExt as _};
-use sandkeeper_client::{FileBatch, FileWriter, v1};
+use sandkeeper_client::{FileBatch, FileWriter, Reason, v1};
 use tokio::task::yield_now;
 use tokio::time::{Instant, timeout, timeout_at};
 
@@ -100,7 +100,7 @@ pub(crate) async fn discard(content: impl Stream) {
 fn receive(body: Body, declared: Option<u64>) -> impl Stream<Item = Result<Bytes, ApiError>> {
     let stalled = |_| {
         let message = format!("no part of the request body arrived for {} s", STALL_TIMEOUT.as_secs());
-        ApiError::new(StatusCode::REQUEST_TIMEOUT, "UPLOAD_TIMEOUT", message)
+        ApiError::new(Reason::UploadTimeout, message)
     };
     async_stream::try_stream! {
         let (mut chunks, mut received) = (body.into_data_stream(), 0);
@@ -174,6 +174,6 @@ mod tests {
     async fn a_short_or_stalled_body_is_an_error() {
         assert!(decoded("content-length", "5", "four".into()).await.unwrap_err().message.contains("shorter"));
         let stalled = Body::from_stream(futures::stream::pending::<std::io::Result<Bytes>>());
-        assert_eq!(decoded("content-length", "5", stalled).await.unwrap_err().reason, "UPLOAD_TIMEOUT");
+        assert_eq!(decoded("content-length", "5", stalled).await.unwrap_err().reason, Reason::UploadTimeout);
     }
 }

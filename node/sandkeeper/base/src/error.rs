@@ -3,7 +3,7 @@
 
 use std::io;
 
-use sandkeeper_client::{ClientError, Code, ConfigError, Refusal};
+use sandkeeper_client::{ClientError, Code, ConfigError, Reason, Refusal};
 
 /// The exit code when work stops because the output pipe was closed, as for a process killed by SIGPIPE.
 pub const BROKEN_PIPE: u8 = 128 + 13;
@@ -103,32 +103,30 @@ pub fn advice(error: &ClientError) -> Option<&'static str> {
             Some("Set the control node addresses with --servers HOST:PORT,… or SANDKEEPER_SERVERS.")
         }
         // The sandbox has refused, so neither the credentials nor the sandbox's name are at fault.
-        ClientError::Refused(_) if error.reason().is_some_and(|reason| reason.ends_with("_IN_SANDBOX")) => {
-            None
-        }
+        ClientError::Refused(_) if error.known_reason().is_inside_sandbox() => None,
         ClientError::Refused(refusal) => match refusal.code {
             Code::Unauthenticated => Some(authentication_advice(refusal)),
             Code::PermissionDenied => Some(
                 "Run `sandkeeper whoami` to see your role, namespace and grants. An admin can create another token.",
             ),
-            Code::ResourceExhausted if refusal.reason.as_deref() == Some("QUOTA_EXCEEDED") => Some(
+            Code::ResourceExhausted if refusal.known_reason() == Reason::QuotaExceeded => Some(
                 "`sandkeeper quota get` shows the limits and the usage. If storage is short, try `sandkeeper image prune`.",
             ),
-            Code::NotFound => Some(match refusal.reason.as_deref() {
-                Some("MEMBER_NOT_FOUND") => "List the control nodes with `sandkeeper cluster members`.",
-                Some("TEMPLATE_NOT_FOUND") => "List the templates with `sandkeeper template list -A`.",
-                Some("IMAGE_NOT_FOUND") => "Add -A to list those of all namespaces.",
-                Some("BUILD_NOT_FOUND") => "List the builds with `sandkeeper image builds list -A`.",
-                Some("BLOB_NOT_FOUND") => "An unused upload may have been pruned. Run the command again.",
-                Some("SECRET_NOT_FOUND") => "List the secrets with `sandkeeper secret list`.",
-                Some("TOKEN_NOT_FOUND") => "List the tokens with `sandkeeper token list`.",
-                Some("SSH_KEY_NOT_FOUND") => "List the keys with `sandkeeper ssh-key list -A`.",
-                Some("AGENT_NOT_FOUND") => "List the agents with `sandkeeper agents list`.",
-                Some("VOLUME_NOT_FOUND") => {
+            Code::NotFound => Some(match refusal.known_reason() {
+                Reason::MemberNotFound => "List the control nodes with `sandkeeper cluster members`.",
+                Reason::TemplateNotFound => "List the templates with `sandkeeper template list -A`.",
+                Reason::ImageNotFound => "Add -A to list those of all namespaces.",
+                Reason::BuildNotFound => "List the builds with `sandkeeper image builds list -A`.",
+                Reason::BlobNotFound => "An unused upload may have been pruned. Run the command again.",
+                Reason::SecretNotFound => "List the secrets with `sandkeeper secret list`.",
+                Reason::TokenNotFound => "List the tokens with `sandkeeper token list`.",
+                Reason::SshKeyNotFound => "List the keys with `sandkeeper ssh-key list -A`.",
+                Reason::AgentNotFound => "List the agents with `sandkeeper agents list`.",
+                Reason::VolumeNotFound => {
                     "List the volumes with `sandkeeper volume list -A`, or create one with `sandkeeper volume create`."
                 }
-                Some("SNAPSHOT_NOT_FOUND") => "List the snapshots with `sandkeeper volume snapshot list -A`.",
-                Some("SANDBOX_NOT_FOUND") => {
+                Reason::SnapshotNotFound => "List the snapshots with `sandkeeper volume snapshot list -A`.",
+                Reason::SandboxNotFound => {
                     "List the sandboxes with `sandkeeper list -A`. For a removed sandbox, run `sandkeeper explain NAME`."
                 }
                 _ => {
@@ -136,33 +134,33 @@ pub fn advice(error: &ClientError) -> Option<&'static str> {
                 }
             }),
             Code::ResourceExhausted
-                if matches!(refusal.reason.as_deref(), Some("DISK_LOW" | "NODE_DISK_LOW")) =>
+                if matches!(refusal.known_reason(), Reason::DiskLow | Reason::NodeDiskLow) =>
             {
                 Some("Run `sandkeeper cluster status` to see which node is low on disk space.")
             }
             Code::ResourceExhausted
-                if matches!(refusal.reason.as_deref(), Some("RATE_LIMITED" | "TOO_MANY_CALLS")) =>
+                if matches!(refusal.known_reason(), Reason::RateLimited | Reason::TooManyCalls) =>
             {
                 Some("Send fewer requests, or raise --deadline to wait longer.")
             }
-            Code::ResourceExhausted if missing_capability(refusal) == Some("images") => Some(
+            Code::ResourceExhausted if refusal.missing_capability() == Some("images") => Some(
                 "If this is a `sandkeeper dev` cluster, its banner says what this host lacks for containers.",
             ),
-            Code::ResourceExhausted if missing_capability(refusal).is_some() => {
+            Code::ResourceExhausted if refusal.missing_capability().is_some() => {
                 Some("`sandkeeper agents get NAME` shows the capabilities of an agent.")
             }
-            Code::ResourceExhausted if never_fits(refusal) => Some(
+            Code::ResourceExhausted if refusal.never_fits() => Some(
                 "No agent could run this sandbox even when empty. Request fewer resources or select other agents \
                  (see `sandkeeper agents list`).",
             ),
-            Code::ResourceExhausted if refusal.reason.as_deref() == Some("NO_CAPACITY") => Some(
+            Code::ResourceExhausted if refusal.known_reason() == Reason::NoCapacity => Some(
                 "Check the free capacity with `sandkeeper capacity`, or add --wait-for-capacity to queue the \
                  sandbox.",
             ),
-            Code::Aborted if refusal.reason.as_deref() == Some("REVISION_MOVED") => {
+            Code::Aborted if refusal.known_reason() == Reason::RevisionMoved => {
                 Some("The sandbox has changed. Read it again and retry with its current revision.")
             }
-            Code::OutOfRange if refusal.reason.as_deref() == Some("HISTORY_COMPACTED") => {
+            Code::OutOfRange if refusal.known_reason() == Reason::HistoryCompacted => {
                 Some("Start at a revision that is still retained, or omit --from.")
             }
             Code::Unimplemented => Some(
@@ -175,14 +173,14 @@ pub fn advice(error: &ClientError) -> Option<&'static str> {
 }
 
 fn authentication_advice(refusal: &Refusal) -> &'static str {
-    match refusal.reason.as_deref() {
-        Some("TLS_REQUIRED") => {
+    match refusal.known_reason() {
+        Reason::TlsRequired => {
             "Set SANDKEEPER_CA_FILE (--ca-file) to the cluster's ca.crt, and SANDKEEPER_TOKEN (--token) to your token."
         }
-        Some("TLS_UNTRUSTED_CA" | "TLS_BAD_SERVER_CERTIFICATE") => {
+        Reason::TlsUntrustedCa | Reason::TlsBadServerCertificate => {
             "Set SANDKEEPER_CA_FILE (--ca-file) to the ca.crt of the cluster at this address."
         }
-        Some("TLS_NOT_SUPPORTED") => {
+        Reason::TlsNotSupported => {
             "Start the control node with --tls-dir, or unset SANDKEEPER_CA_FILE, SANDKEEPER_CERT_FILE and SANDKEEPER_TLS."
         }
         _ => {
@@ -190,19 +188,6 @@ fn authentication_advice(refusal: &Refusal) -> &'static str {
              SANDKEEPER_KEY_FILE to a valid certificate. An admin creates tokens with `sandkeeper token create`."
         }
     }
-}
-
-/// Whether no agent could run the sandbox even when empty.
-pub fn never_fits(refusal: &Refusal) -> bool {
-    let count = |name: &str| refusal.details.get(name).and_then(|count| count.parse::<u64>().ok());
-    let unfit = ["too_small", "without_runtime", "without_labels", "without_network", "without_volumes"];
-    let unfit: u64 = unfit.into_iter().filter_map(count).sum();
-    unfit > 0 && count("agents") == Some(unfit)
-}
-
-/// The capability that every agent of the pool lacks.
-pub fn missing_capability(refusal: &Refusal) -> Option<&str> {
-    refusal.details.get("missing_capability").map(String::as_str).filter(|name| !name.is_empty())
 }
 
 #[cfg(test)]

@@ -1,6 +1,5 @@
 //! Responses to a client that uses the wrong protocol, so that it can report the cause.
 
-use std::collections::HashMap;
 use std::convert::Infallible;
 use std::future::ready;
 
@@ -10,8 +9,6 @@ use hyper_util::rt::{TokioExecutor, TokioIo};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, copy, sink};
 use tokio::net::TcpStream;
 use tonic::metadata::MetadataValue;
-use tonic::{Code, Status};
-use tonic_types::{ErrorDetails, StatusExt as _};
 
 use super::connection::Io;
 use super::failure::TLS_REQUIRED_KEY;
@@ -24,9 +21,8 @@ const MAX_UNREAD_BYTES: u32 = 65_535;
 /// Fails every call of a plain-text gRPC client with UNAUTHENTICATED, until the client disconnects.
 pub(super) async fn require_tls(stream: TcpStream) {
     let respond = service_fn(|_| {
-        let details = ErrorDetails::with_error_info("UNAUTHENTICATED", "sandkeeper", HashMap::new());
         let message = "the server requires TLS; connect with the cluster's CA certificate";
-        let mut status = Status::with_error_details(Code::Unauthenticated, message, details);
+        let mut status = crate::status::with_reason(sandkeeper_reasons::Reason::Unauthenticated, message);
         status.metadata_mut().insert(TLS_REQUIRED_KEY, MetadataValue::from_static("true"));
         ready(Ok::<_, Infallible>(status.into_http::<tonic::body::Body>()))
     });

@@ -8,7 +8,9 @@ use crate::draft::Draft;
 use crate::event::{SandboxUpdate, TtlMode};
 use crate::ids::{Label, Timestamp};
 use crate::job::JobNeeds;
-use crate::limits::{MAX_CPU_MILLIS, MAX_DURATION_NANOS, MAX_LABEL_TEXT_BYTES, MAX_MEMORY_BYTES, Violation};
+use crate::limits::{
+    MAX_CPU_MILLIS, MAX_DURATION_NANOS, MAX_LABEL_TEXT_BYTES, MAX_MEMORY_BYTES, MAX_WARM_INSTANCES, Violation,
+};
 use crate::rejection::Rejection;
 use crate::spec::shared_spec::RunLimit;
 use crate::spec::{RUNTIME_CLASS_LABEL, SandboxSpec};
@@ -219,6 +221,27 @@ pub(super) fn check_rules(rules: &SandboxRules) -> Result<(), Rejection> {
             "rules.runtime_class",
             format!("must have at most {MAX_LABEL_TEXT_BYTES} bytes"),
         ));
+    }
+    if let Some(sdk) = &rules.sdk {
+        let mut require = |holds: bool, field: &str, rule: String| {
+            violations.extend((!holds).then(|| Violation::new(format!("rules.templates.{field}"), rule)));
+        };
+        require(
+            sdk.warm_min <= MAX_WARM_INSTANCES,
+            "warm_min",
+            format!("must be at most {MAX_WARM_INSTANCES}"),
+        );
+        if let Some(class) = &sdk.runtime_class {
+            let is_short = class.len() <= MAX_LABEL_TEXT_BYTES;
+            require(is_short, "runtime_class", format!("must have at most {MAX_LABEL_TEXT_BYTES} bytes"));
+            if let Some(required) = &rules.runtime_class {
+                require(
+                    class == required,
+                    "runtime_class",
+                    format!("must be {required}, which every sandbox must have"),
+                );
+            }
+        }
     }
     if violations.is_empty() { Ok(()) } else { Err(Rejection::Invalid(violations)) }
 }

@@ -7,6 +7,7 @@ mod images;
 mod objects;
 mod openapi;
 mod pages;
+mod quotas;
 mod untrusted_text;
 
 use std::collections::BTreeMap;

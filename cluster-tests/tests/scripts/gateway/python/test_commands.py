@@ -4,6 +4,7 @@ import hashlib
 import os
 from collections.abc import Iterator
 
+import httpx
 import pytest
 from e2b import (
     AsyncSandbox,
@@ -23,6 +24,48 @@ from sandbox_helpers import describe, eventually, is_warm, template
 def sandbox() -> Iterator[Sandbox]:
     with Sandbox.create("base", envs={"FROM": "sandbox"}) as created:
         yield created
+
+
+def test_a_command_leads_neither_its_session_nor_its_group(sandbox: Sandbox) -> None:
+    """`setsid` would otherwise fork, and return 0 at once."""
+    with pytest.raises(CommandExitException) as failed:
+        sandbox.commands.run("exec setsid sh -c 'sleep 0.5; echo done; exit 7'")
+    assert (failed.value.exit_code, failed.value.stdout) == (7, "done\n")
+    identity = "cut -d' ' -f1,5,6 /proc/$$/stat"
+    (pid, group, session), (_, *others) = (sandbox.commands.run(identity).stdout.split() for _ in range(2))
+    assert pid not in (group, session) and not {group, session} & set(others)
+
+
+@pytest.mark.parametrize("start", ["", "exec setsid "])
+def test_a_kill_reaches_the_children_of_a_command(sandbox: Sandbox, start: str) -> None:
+    command = sandbox.commands.run(f"{start}sh -c 'sleep 777 & sleep 778'", background=True)
+
+    def children() -> int:
+        return int(sandbox.commands.run("ps -o args | grep -c '^sleep 77[78]' || true").stdout)
+
+    eventually(lambda: children() == 2)
+    assert command.kill()
+    eventually(lambda: children() == 0)
+
+
+def test_a_command_has_the_variables_of_e2b(sandbox: Sandbox) -> None:
+    printed = sandbox.commands.run("echo $E2B_SANDBOX $E2B_SANDBOX_ID $E2B_TEMPLATE_ID").stdout
+    assert printed.split() == ["true", sandbox.sandbox_id, sandbox.get_info().template_id]
+
+
+def test_connect_works_with_the_headers_of_older_sdks(sandbox: Sandbox) -> None:
+    headers = {"E2b-Sandbox-Id": sandbox.sandbox_id, "E2b-Sandbox-Port": "49983"}
+    url = f"{os.environ['E2B_API_URL']}/sandboxes/{sandbox.sandbox_id}/connect"
+    response = httpx.post(
+        url, headers={**headers, "X-API-KEY": os.environ["E2B_API_KEY"]}, json={"timeout": 300}
+    )
+    assert response.json()["sandboxID"] == sandbox.sandbox_id
+
+
+def test_one_call_sends_a_large_input(sandbox: Sandbox) -> None:
+    command = sandbox.commands.run(f"head -c {10 << 20} | wc -c", background=True, stdin=True)
+    sandbox.commands.send_stdin(command.pid, "x" * (10 << 20))
+    assert int(command.wait().stdout) == 10 << 20
 
 
 def test_output_and_exit_codes(sandbox: Sandbox) -> None:

@@ -35,6 +35,16 @@ def save(box):
     eventually(lambda: describe(box)["suspension"] == "SUSPENSION_SAVED")
 
 
+@pytest.mark.parametrize("start", ["sh -c", "setsid sh -c"])
+def test_a_daemon_that_has_lost_its_parent_is_saved(box, start):
+    command = box.commands.run(f"{start} 'sleep 777 &'; {SCRIPT}", user="root", background=True, timeout=600)
+    daemons = "ps -o args | grep -c '^sleep 777' || true"
+    eventually(lambda: box.commands.run(daemons, user="root").stdout == "1\n")
+    save(box)
+    assert box.commands.run(f"{daemons}; touch /go", user="root").stdout == "1\n"
+    assert command.wait().stdout == "begun\nended\n"
+
+
 def test_the_caller_gets_all_output_and_does_not_undo_a_pause(box):
     command = box.commands.run(SCRIPT, user="root", background=True, timeout=600)
     for _ in range(2):

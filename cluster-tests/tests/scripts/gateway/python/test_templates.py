@@ -1,6 +1,8 @@
 """Template builds. The cluster has a busybox image without bash, and no template `base`."""
 
 import asyncio
+import itertools
+import json
 import os
 import subprocess
 import time
@@ -190,6 +192,23 @@ def test_a_rebuild_keeps_the_warm_pool_and_the_settings():
     assert run("warm_pool:v1", "echo $(cat note) $KEPT") == "new yes"
     assert pool()["hits"] == 1
     assert Template.delete("warm_pool")
+
+
+def test_a_new_template_gets_the_defaults_of_its_namespace():
+    def warm_min(name):
+        Template.build(noting("default"), name)
+        return json.loads(cli(f"template get {name} -o json"))["template"]["warm_min"]
+
+    cli("quota set --template-warm-min 1")
+    try:
+        # A gateway remembers a namespace's rules briefly.
+        names = (f"pooled-{number}" for number in itertools.count())
+        pooled = next(name for name in names if warm_min(name) == 1)
+        assert run(pooled) == "default"
+        cli(f"template update {pooled} --warm-min 0")
+        assert warm_min(pooled) == 0
+    finally:
+        cli("quota set --template-warm-min 0")
 
 
 def test_a_rebuild_on_a_nesting_template_nests():

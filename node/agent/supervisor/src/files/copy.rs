@@ -5,7 +5,7 @@ use std::io::{self, BufWriter};
 use std::path::Path;
 
 use rustix::process::{getegid, geteuid};
-use sandkeeper_archive::{ArchiveError, Owner, Place, UnpackOptions, pack, unpack_with};
+use sandkeeper_archive::{ArchiveError, Owner, PackOptions, Place, UnpackOptions, pack_with, unpack_with};
 use sandkeeper_proto::v1;
 use sandkeeper_proto::v1::exec_output::Output;
 
@@ -13,8 +13,10 @@ use super::streams::{CHUNK_BYTES, Stdin, Stdout};
 use crate::connection::Connection;
 use crate::user::User;
 
-pub(super) fn read(connection: &mut Connection, path: &Path) -> io::Result<i32> {
-    let packed = pack(path, BufWriter::with_capacity(CHUNK_BYTES, Stdout(connection)));
+pub(super) fn read(connection: &mut Connection, path: &Path, allow_changes: bool) -> io::Result<i32> {
+    let mut options = PackOptions::default();
+    options.allow_changes = allow_changes;
+    let packed = pack_with(path, BufWriter::with_capacity(CHUNK_BYTES, Stdout(connection)), &options);
     exit_code(connection, packed)
 }
 

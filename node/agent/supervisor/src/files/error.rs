@@ -39,6 +39,7 @@ pub(super) fn cannot(what: &str, error: &io::Error) -> Failure {
     let cause = match error.kind() {
         ErrorKind::NotFound => ErrorCause::NoSuchFile,
         ErrorKind::NotADirectory => ErrorCause::NotADirectory,
+        ErrorKind::IsADirectory => ErrorCause::IsADirectory,
         _ => ErrorCause::Unspecified,
     };
     Failure { cause, ..Failure::new(kind, format!("cannot {what}: {why}")) }

@@ -51,7 +51,11 @@ pub(crate) fn serve(connection: &mut Connection, task: Task, config: &Config) ->
             let user = resolve(&task.user)?;
             assume(user.as_ref().filter(|_| !task.user.is_empty()), false)?;
             connection.send(message::started(None, 0))?;
-            copy::read(connection, &Paths::new(config, user.as_ref()).absolute(&task.path))?
+            copy::read(
+                connection,
+                &Paths::new(config, user.as_ref()).absolute(&task.path),
+                task.allow_changes,
+            )?
         }
         Task::WriteFiles(task) => {
             let user = resolve(&task.user)?;

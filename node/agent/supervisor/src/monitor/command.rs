@@ -18,9 +18,9 @@ use super::stdio::Stdio;
 use crate::config::Config;
 use crate::files::Paths;
 use crate::message::Failure;
-use crate::spawn::{Launch, Program};
+use crate::spawn::{EmptyGroup, Launch, Program};
 use crate::system;
-use crate::tree::{self, Tree};
+use crate::tree::{self, Origin, Tree};
 use crate::user::{Accounts, User};
 
 /// How long a command may take to exit after its caller has disconnected.
@@ -36,6 +36,8 @@ pub(super) struct Command<'a> {
     /// See [`Tree::marker`].
     marker: Option<u64>,
     pid: i32,
+    /// Its process group, if it was not started as a leader.
+    pub(super) group: Option<i32>,
     started: Instant,
     is_session: bool,
     /// See [`Config::as_docker`].
@@ -119,6 +121,9 @@ impl<'a> Command<'a> {
         envs.extend(marker.map(|id| (tree::MARKER.to_owned(), id.to_string())));
         let oom_kills_at_start = oom_kills(&config.oom_counters);
         let (started, start_time) = (Instant::now(), SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default());
+        // Only the leader of a session can take a terminal.
+        let empty_group = (task.no_leader && spec.terminal.is_none()).then(EmptyGroup::create).transpose()?;
+        let group = empty_group.as_ref().map(|group| group.id);
         let pid = Program {
             command: &words,
             launch,
@@ -132,6 +137,7 @@ impl<'a> Command<'a> {
             terminal: spec.terminal.is_some(),
             close_inherited: false,
             needs_format: as_docker,
+            group,
         }
         .spawn()?;
 
@@ -140,6 +146,7 @@ impl<'a> Command<'a> {
         let command = Self {
             marker,
             pid,
+            group,
             started,
             is_session,
             as_docker,
@@ -162,8 +169,12 @@ impl<'a> Command<'a> {
     }
 
     fn tree(&self) -> Tree {
-        let session = (self.exit.is_none() || !self.adopts_orphans).then_some(self.pid);
-        Tree { marker: self.marker, monitor: Some(std::process::id() as i32), session }
+        let origin = (self.exit.is_none() || !self.adopts_orphans).then(|| self.origin());
+        Tree { marker: self.marker, monitor: Some(std::process::id() as i32), origin }
+    }
+
+    fn origin(&self) -> Origin {
+        Origin::new(self.pid, self.group, std::process::id() as i32)
     }
 
     fn has_descendants(&self) -> bool {
@@ -173,7 +184,7 @@ impl<'a> Command<'a> {
     /// Sends a signal to the command's process group. An invalid number is ignored.
     pub(super) fn signal(&self, number: i32) {
         if let Some(signal) = tree::signal(number).filter(|_| self.exit.is_none()) {
-            tree::signal_group(self.pid, signal);
+            self.origin().signal(signal);
         }
     }
 

@@ -89,7 +89,7 @@ fn report_failed_start(mut process: v1::Process, failure: &Failure, control: &Co
     process.exit_code = Some(if failure.kind == TunnelFailureKind::ProgramNotFound { 127 } else { 126 });
     let mut tail = Tail::default();
     tail.push(Stream::Stderr, format!("sandkeeper: {}\n", failure.reason).as_bytes());
-    let report = Report { process, output_bytes: Some(tail.end()) };
+    let report = Report { process, output_bytes: Some(tail.end()), group: None };
     let _ = control.send(&report, tail.save().ok().as_ref().map(AsFd::as_fd));
 }
 
@@ -393,7 +393,8 @@ impl Monitor<'_> {
     }
 
     fn report(&mut self, output_bytes: Option<u64>, output: Option<&File>) {
-        let report = Report { process: self.process.clone(), output_bytes };
+        let group = self.command.as_ref().and_then(|(command, _)| command.group);
+        let report = Report { process: self.process.clone(), output_bytes, group };
         let Some(control) = &self.control else { return };
         // A closed socket also tells the server that this monitor is done.
         if control.send(&report, output.map(AsFd::as_fd)).is_err() && output_bytes.is_some() {

@@ -138,6 +138,7 @@ fn start(
             terminal: false,
             close_inherited: true,
             needs_format: false,
+            group: None,
         };
         program.spawn()
     };
@@ -292,7 +293,8 @@ impl Server {
                     continue;
                 }
                 if let Some(Task::ShutDown(_)) = task {
-                    self.shutdown = Shutdown::begin(&self.table.list(), peer, self.config.workload.is_some());
+                    self.shutdown =
+                        Shutdown::begin(self.table.running(), peer, self.config.workload.is_some());
                     continue;
                 }
                 // A command would be killed at once. Its caller learns that the sandbox is not running.

@@ -6,8 +6,9 @@ use fork::Signal;
 use rustix::process::{Pid, test_kill_process_group};
 use sandkeeper_proto::v1;
 
+use crate::message;
 use crate::peer::Peer;
-use crate::{message, tree};
+use crate::tree::Origin;
 
 /// The members of a process group are not the server's children, so it has to poll.
 const CHECK_INTERVAL: Duration = Duration::from_millis(10);
@@ -24,20 +25,24 @@ pub(super) struct Shutdown {
 impl Shutdown {
     /// Signals those of `processes` that have a name or a terminal. `holds_sandbox`: the sandbox lasts until this supervisor
     /// exits, so the agent need not wait.
-    pub(super) fn begin(processes: &[v1::Process], mut caller: Peer, holds_sandbox: bool) -> Self {
+    pub(super) fn begin<'a>(
+        processes: impl Iterator<Item = (&'a v1::Process, Origin)>,
+        mut caller: Peer,
+        holds_sandbox: bool,
+    ) -> Self {
         let mut groups = Vec::new();
-        for process in processes.iter().filter(|process| process.exit_code.is_none()) {
+        for (process, origin) in processes {
             let is_named = !process.name.is_empty();
             if is_named {
-                tree::signal_group(process.pid, Signal::TERM);
+                origin.signal(Signal::TERM);
             }
             if process.terminal {
-                tree::signal_group(process.pid, Signal::HUP);
+                origin.signal(Signal::HUP);
             }
             if is_named || process.terminal {
                 // A stopped process would not handle the signal.
-                tree::signal_group(process.pid, Signal::CONT);
-                groups.extend(Pid::from_raw(process.pid));
+                origin.signal(Signal::CONT);
+                groups.extend(origin.groups().filter_map(Pid::from_raw));
             }
         }
         caller.send(message::started(None, 0));

@@ -12,7 +12,7 @@ use crate::autostart::{self, Records};
 use crate::config::Config;
 use crate::control::{Control, Received, Report};
 use crate::message::Failure;
-use crate::tree::{self, Tree};
+use crate::tree::{self, Origin, Tree};
 
 /// How many detached processes can run at once.
 const MAX_DETACHED: usize = 1280;
@@ -33,16 +33,24 @@ pub(super) struct Entry {
     pub(super) state: State,
 }
 
+impl Entry {
+    /// Where signals go, unless the process has yet to start, or has exited.
+    fn running(&self) -> Option<Origin> {
+        let State::Monitored { monitor, group, .. } = self.state else { return None };
+        let is_running = self.process.pid != 0 && self.process.exit_code.is_none();
+        is_running.then(|| Origin::new(self.process.pid, group, monitor))
+    }
+}
+
 pub(super) enum State {
     Monitored {
         monitor: i32,
         control: Control,
+        /// See [`Report::group`].
+        group: Option<i32>,
     },
     /// The process has exited, and has written `output_bytes`. `output` holds the end of that output.
-    Finished {
-        output: Option<File>,
-        output_bytes: u64,
-    },
+    Finished { output: Option<File>, output_bytes: u64 },
 }
 
 /// Running processes in the order of their start. A finished one moves to the end.
@@ -112,7 +120,7 @@ impl Table {
     }
 
     pub(super) fn insert(&mut self, process: v1::Process, monitor: i32, control: Control) {
-        self.entries.push(Entry { process, state: State::Monitored { monitor, control } });
+        self.entries.push(Entry { process, state: State::Monitored { monitor, control, group: None } });
     }
 
     /// The id and the control socket of every process that has a monitor.
@@ -135,7 +143,8 @@ impl Table {
         let Some(index) = self.entries.iter().position(|entry| entry.process.process_id == id) else {
             return;
         };
-        let Entry { process, state: State::Monitored { control, .. } } = &mut self.entries[index] else {
+        let Entry { process, state: State::Monitored { monitor, control, group } } = &mut self.entries[index]
+        else {
             return;
         };
         let (output, output_bytes) = loop {
@@ -143,13 +152,15 @@ impl Table {
                 Received::Nothing => return,
                 Received::Message(report, output) => {
                     *process = report.process;
+                    *group = report.group;
                     if let Some(output_bytes) = report.output_bytes {
                         break (output, output_bytes);
                     }
                 }
                 Received::Closed => {
                     if process.pid != 0 && process.exit_code.is_none() {
-                        kill_unmonitored(process, self.has_markers.then_some(id));
+                        let origin = Origin::new(process.pid, *group, *monitor);
+                        kill_unmonitored(process, origin, self.has_markers.then_some(id));
                     }
                     break (None, 0);
                 }
@@ -192,6 +203,12 @@ impl Table {
 
     fn started(&self) -> impl Iterator<Item = &Entry> {
         self.entries.iter().filter(|entry| entry.process.pid != 0)
+    }
+
+    /// The processes that have started and not exited.
+    pub(super) fn running(&mut self) -> impl Iterator<Item = (&v1::Process, Origin)> {
+        self.refresh();
+        self.entries.iter().filter_map(|entry| Some((&entry.process, entry.running()?)))
     }
 
     /// The processes, oldest first.
@@ -239,15 +256,14 @@ impl Table {
             State::Monitored { monitor, .. } => Some(monitor),
             State::Finished { .. } => None,
         };
+        let origin = entry.running();
         let name = process.name.clone();
         let removed = if ENDING_SIGNALS.contains(&signal) { self.records.remove(&name) } else { Ok(false) };
         let autostart = self.records.contains(&name);
         let marker = has_markers.then_some(process.process_id);
-        match (monitor, process.exit_code) {
-            (Some(_), None) if task.tree => {
-                Tree { marker, monitor, session: Some(process.pid) }.signal(signal);
-            }
-            (Some(_), None) => tree::signal_group(process.pid, signal),
+        match origin {
+            Some(_) if task.tree => Tree { marker, monitor, origin }.signal(signal),
+            Some(origin) => origin.signal(signal),
             _ if !matches!(removed, Ok(false)) => {}
             _ => return Err(invalid(format!("cannot signal process {}: it has exited", process.process_id))),
         }
@@ -261,8 +277,8 @@ impl Table {
 }
 
 /// Ends a command whose monitor was killed. Nobody reads its output or enforces its timeout any more.
-fn kill_unmonitored(process: &mut v1::Process, marker: Option<u64>) {
-    Tree { marker, monitor: None, session: Some(process.pid) }.signal(Signal::KILL);
+fn kill_unmonitored(process: &mut v1::Process, origin: Origin, marker: Option<u64>) {
+    Tree { marker, monitor: None, origin: Some(origin) }.signal(Signal::KILL);
     process.exit_code = Some(128 + Signal::KILL.get());
     process.usage = Some(v1::ProcessUsage { signal: Signal::KILL.get(), ..Default::default() });
 }

@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use axum::http::HeaderMap;
 use parking_lot::Mutex;
+use sandkeeper_proto::Reason;
 use sandkeeper_statemachine::Principal;
 use sandkeeper_telemetry::audit::{Outcome, log};
 use tonic::{Code, Status};
@@ -22,8 +23,8 @@ use super::subject::Subject;
 const INTERFACE_KEY: &str = "sandkeeper-interface";
 const FORWARDED_FOR_KEY: &str = "sandkeeper-forwarded-for";
 /// Any other value counts as `grpc`.
-const INTERFACES: [&str; 9] =
-    ["cli", "console", "e2b", "judge0", "mcp", "preview", "registry", "rest", "ssh"];
+const INTERFACES: [&str; 10] =
+    ["cli", "console", "e2b", "judge0", "mcp", "preview", "registry", "rest", "sandbox-fusion", "ssh"];
 
 tokio::task_local! {
     static CURRENT: Arc<Audit>;
@@ -143,7 +144,11 @@ impl Audit {
         let error = status.filter(|status| status.code() != Code::Ok);
         let outcome = error.map_or(Outcome::Allowed, |error| match error.code() {
             // That is a file's mode, for example, and the sandbox has written its message.
-            Code::PermissionDenied if reason(error) == "DENIED_IN_SANDBOX" => Outcome::Failed,
+            Code::PermissionDenied
+                if sandkeeper_proto::status::reason_of(error) == Reason::DeniedInSandbox =>
+            {
+                Outcome::Failed
+            }
             Code::PermissionDenied | Code::Unauthenticated => Outcome::Refused,
             Code::NotFound if self.subject.lock().is_hidden => Outcome::Refused,
             _ => Outcome::Failed,

@@ -1,7 +1,8 @@
 //! Checks that the caller of the agent service is the agent that it claims to be.
 
+use sandkeeper_proto::Reason;
 use sandkeeper_statemachine::AgentId;
-use tonic::{Code, Status};
+use tonic::Status;
 use tracing::warn;
 
 use crate::access::Caller;
@@ -18,7 +19,7 @@ pub(super) fn check(caller: &Caller, agent: &AgentId) -> Result<bool, Status> {
     }
     warn!(%agent, %caller, "denied a session that the caller may not open for this agent");
     let message = format!("{caller} may not open a session as agent {agent}; use that agent's certificate");
-    Err(Problem::new(Code::PermissionDenied, "PERMISSION_DENIED", message).status())
+    Err(Problem::new(Reason::PermissionDenied, message).status())
 }
 
 /// Whether the caller may join a tunnel that was requested in a session of `agent`. `certified` says whether that

@@ -8,6 +8,7 @@ use futures::{Stream, StreamExt};
 use sandkeeper_control_consensus::config::UserLimits;
 use sandkeeper_control_consensus::metrics::{Metrics, OneLabel};
 use sandkeeper_control_ingress::bounds::exhausted;
+use sandkeeper_proto::Reason;
 use sandkeeper_proto::rpc::Limit;
 use sandkeeper_statemachine::limits::MAX_BATCH_CREATES;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -117,15 +118,17 @@ impl Allowance {
         let UserLimits { create_rate, request_rate, concurrency, streams, .. } = self.limits;
         let (setting, limit, unit, reason, retry) = match exceeded {
             Exceeded::CreateRate(wait) => {
-                ("user_create_rate", create_rate, "creates per second", "RATE_LIMITED", wait)
+                ("user_create_rate", create_rate, "creates per second", Reason::RateLimited, wait)
             }
             Exceeded::RequestRate(wait) => {
-                ("user_request_rate", request_rate, "requests per second", "RATE_LIMITED", wait)
+                ("user_request_rate", request_rate, "requests per second", Reason::RateLimited, wait)
             }
             Exceeded::Concurrency => {
-                ("user_concurrency", concurrency, "concurrent calls", "TOO_MANY_CALLS", SHORTEST_RETRY)
+                ("user_concurrency", concurrency, "concurrent calls", Reason::TooManyCalls, SHORTEST_RETRY)
             }
-            Exceeded::Streams => ("user_streams", streams, "open streams", "TOO_MANY_STREAMS", RETRY_STREAMS),
+            Exceeded::Streams => {
+                ("user_streams", streams, "open streams", Reason::TooManyStreams, RETRY_STREAMS)
+            }
         };
         self.metrics.limited_calls.get_or_create(&OneLabel { name: "limit", value: setting }).inc();
         let message = format!(

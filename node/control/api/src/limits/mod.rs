@@ -21,6 +21,7 @@ use sandkeeper_control_consensus::config::{Reloadable, UserLimits};
 use sandkeeper_control_consensus::metrics::{Metrics, OneLabel};
 use sandkeeper_control_ingress::bounds;
 use sandkeeper_control_ingress::rpcs;
+use sandkeeper_proto::Reason;
 use sandkeeper_proto::rpc::Limit;
 use sandkeeper_statemachine::Label;
 use sandkeeper_transport::shares::{Claim, Permit, Pool};
@@ -141,14 +142,14 @@ impl Limits {
                 .limited_calls
                 .get_or_create(&OneLabel { name: "limit", value: "namespace_calls" })
                 .inc();
-            bounds::exhausted("TOO_MANY_CALLS", full.to_string(), Duration::from_secs(1))
+            bounds::exhausted(Reason::TooManyCalls, full.to_string(), Duration::from_secs(1))
         })
     }
 
     /// For this reason, clients try each other node once.
     fn reject_connection(&self, message: String) -> tonic::Status {
         self.0.metrics.limited_calls.get_or_create(&OneLabel { name: "limit", value: "connections" }).inc();
-        bounds::exhausted("TOO_MANY_STREAMS", message, Duration::from_secs(1))
+        bounds::exhausted(Reason::TooManyStreams, message, Duration::from_secs(1))
     }
 
     fn reject_standard_call(&self) -> BoxFuture<'static, Response<Body>> {
@@ -157,7 +158,7 @@ impl Limits {
             "this node has reached its limit of {MAX_ANONYMOUS_STANDARD_CALLS} calls without \
              credentials; try again shortly"
         );
-        ready(bounds::exhausted("TOO_MANY_CALLS", message, Duration::from_secs(1)).into_http()).boxed()
+        ready(bounds::exhausted(Reason::TooManyCalls, message, Duration::from_secs(1)).into_http()).boxed()
     }
 }
 

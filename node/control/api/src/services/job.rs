@@ -8,7 +8,7 @@ use sandkeeper_control_consensus::wall_clock::wall;
 use sandkeeper_proto::v1;
 use sandkeeper_proto::v1::job_service_server::JobService;
 use sandkeeper_statemachine::{
-    Command, Job, JobCommand, JobGroup, Label, Outcome, Rejection, SandboxId, State,
+    CASE_LINKS_SINCE, Command, Job, JobCommand, JobGroup, Label, Outcome, Rejection, SandboxId, State,
 };
 use tonic::{Request, Response, Status};
 
@@ -53,6 +53,13 @@ impl JobService for Api {
     async fn submit_job(&self, request: Request<v1::SubmitJobRequest>) -> Answer<v1::SubmitJobResponse> {
         let (call, mut wire) = Call::confined(request, DEFAULT_DEADLINE)?;
         audit::note(|subject| subject.namespace(&wire.namespace));
+        // An older leader would send a link to the agent without its data.
+        if let Some(field) = wire.task.as_ref().and_then(v1::JobTask::rule_field)
+            && self.read(None, call.deadline).await?.state.cluster_version() < CASE_LINKS_SINCE
+        {
+            let rule = format!("{field} needs cluster version {CASE_LINKS_SINCE}");
+            return Err(rejected(Rejection::invalid("task", rule)));
+        }
         self.seal_job(&mut wire)?;
         let command = convert::submit(wire, call.actor.clone(), &self.parts().retention);
         let (id, revision, duplicate) = match self.submit(command.map_err(rejected)?, call.deadline).await? {

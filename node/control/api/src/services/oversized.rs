@@ -4,7 +4,7 @@
 //! revision is unavailable.
 
 use axum::http::Response;
-use sandkeeper_proto::MAX_MESSAGE_BYTES;
+use sandkeeper_proto::{MAX_MESSAGE_BYTES, Reason};
 use tonic::body::Body;
 use tonic::{Code, Status};
 
@@ -22,7 +22,7 @@ pub(super) fn too_large(limit: usize) -> Status {
     let text = format!(
         "the request is too large: a message may have at most {limit} bytes; send less in each message"
     );
-    Problem::new(Code::ResourceExhausted, "REQUEST_TOO_LARGE", text).with("limit_bytes", &limit).status()
+    Problem::new(Reason::RequestTooLarge, text).with("limit_bytes", &limit).status()
 }
 
 /// The API's error, if a request stream failed with `status` because a message was oversized, stalled or evicted.

@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use sandkeeper_control_leader::secrets::Keys;
-use sandkeeper_proto::v1;
+use sandkeeper_proto::{Reason, v1};
 use sandkeeper_statemachine::limits::check_program;
 use sandkeeper_statemachine::{Label, SandboxRef, StreamKey};
-use tonic::{Code, Status};
+use tonic::Status;
 use uuid::Uuid;
 
 use super::Api;
@@ -151,6 +151,6 @@ impl Api {
              and give every control node a file with that key in --secrets-key-file",
             self.node_name()
         );
-        Problem::new(Code::FailedPrecondition, "NO_SECRETS_KEY", text).status()
+        Problem::new(Reason::NoSecretsKey, text).status()
     }
 }

@@ -12,15 +12,16 @@ use sandkeeper_control_consensus::history::HistoryError;
 use sandkeeper_control_consensus::raft::{MembershipError, ReadError};
 use sandkeeper_control_consensus::replica::WaitError;
 use sandkeeper_control_leader::commands::SubmitError;
-use sandkeeper_proto::{text, v1};
+use sandkeeper_proto::status::with_details;
+use sandkeeper_proto::{Reason, text, v1};
 use sandkeeper_statemachine::{Rejection, RequestId, Revision};
-use tonic::{Code, Status};
+use tonic::Status;
 use tonic_types::{ErrorDetails, FieldViolation, StatusExt};
 
 use crate::access::Denial;
 
 /// The domain of every `ErrorInfo`.
-pub const DOMAIN: &str = "sandkeeper";
+pub const DOMAIN: &str = sandkeeper_proto::status::DOMAIN;
 
 /// The suggested retry delay without a leader: about one election.
 const RETRY_WITHOUT_LEADER: Duration = Duration::from_millis(200);
@@ -37,18 +38,17 @@ const MAX_DESCRIPTION_BYTES: usize = 200;
 
 /// A builder for an error status.
 pub(crate) struct Problem {
-    code: Code,
     message: String,
     details: ErrorDetails,
     metadata: HashMap<String, String>,
-    reason: &'static str,
+    reason: Reason,
 }
 
 impl Problem {
-    /// A refusal with a stable, upper-case reason.
-    pub(crate) fn new(code: Code, reason: &'static str, message: impl Into<String>) -> Self {
+    /// A refusal with the status code of its reason.
+    pub(crate) fn new(reason: Reason, message: impl Into<String>) -> Self {
         let message = text::error(&message.into());
-        Self { code, message, details: ErrorDetails::new(), metadata: HashMap::new(), reason }
+        Self { message, details: ErrorDetails::new(), metadata: HashMap::new(), reason }
     }
 
     /// Adds to the `ErrorInfo`.
@@ -78,9 +78,8 @@ impl Problem {
     }
 
     /// The gRPC status.
-    pub(crate) fn status(mut self) -> Status {
-        self.details.set_error_info(self.reason, DOMAIN, self.metadata);
-        Status::with_error_details(self.code, self.message, self.details)
+    pub(crate) fn status(self) -> Status {
+        with_details(self.reason, self.message, self.details, self.metadata)
     }
 }
 
@@ -95,61 +94,10 @@ fn detail(value: &str) -> String {
     text::error_within(value, MAX_DESCRIPTION_BYTES)
 }
 
-fn code_of(rejection: &Rejection) -> Code {
-    match rejection {
-        Rejection::Invalid(_) => Code::InvalidArgument,
-        Rejection::SandboxNotFound(_)
-        | Rejection::AgentNotFound(_)
-        | Rejection::VolumeNotFound(_)
-        | Rejection::TokenNotFound(_)
-        | Rejection::TemplateNotFound(_)
-        | Rejection::JobNotFound(_)
-        | Rejection::BlobNotFound(_)
-        | Rejection::ImageNotFound(_)
-        | Rejection::BuildNotFound(_)
-        | Rejection::SshKeyNotFound(_)
-        | Rejection::SecretNotFound { .. }
-        | Rejection::SnapshotNotFound(_) => Code::NotFound,
-        Rejection::Unauthenticated(_) => Code::Unauthenticated,
-        Rejection::PermissionDenied(_) => Code::PermissionDenied,
-        Rejection::NameTaken { .. }
-        | Rejection::RequestIdReused(_)
-        | Rejection::StreamClientExists(_)
-        | Rejection::VolumeExists(_)
-        | Rejection::TokenExists(_)
-        | Rejection::SshKeyExists(_)
-        | Rejection::SecretExists(_)
-        | Rejection::TemplateExists(_)
-        | Rejection::SnapshotExists { .. } => Code::AlreadyExists,
-        Rejection::NoCapacity(_)
-        | Rejection::QueueFull
-        | Rejection::TooManyRequests
-        | Rejection::TooMuchKept
-        | Rejection::TooManyAgents
-        | Rejection::TooManyStreamClients
-        | Rejection::TooManyVolumes(_)
-        | Rejection::TooManyJobs
-        | Rejection::QuotaExceeded { .. }
-        | Rejection::StreamWindowFull { .. } => Code::ResourceExhausted,
-        Rejection::RevisionMoved { .. }
-        | Rejection::TemplateChanged { .. }
-        | Rejection::StreamSuperseded(_) => Code::Aborted,
-        Rejection::RolledBack { .. }
-        | Rejection::FailedPrecondition(_)
-        | Rejection::NeedsDisk(_)
-        | Rejection::StreamForgotten(_)
-        | Rejection::VolumeInUse { .. }
-        | Rejection::SnapshotInUse { .. }
-        | Rejection::NoVolumeStore
-        | Rejection::Acknowledged { .. } => Code::FailedPrecondition,
-        Rejection::InBatch { why, .. } => code_of(why),
-    }
-}
-
 /// The status for a rejection by the core.
 pub(crate) fn rejected(rejection: impl Borrow<Rejection>) -> Status {
     let rejection = rejection.borrow();
-    describe(Problem::new(code_of(rejection), rejection.code(), rejection.to_string()), rejection).status()
+    describe(Problem::new(rejection.reason(), rejection.to_string()), rejection).status()
 }
 
 /// The result of an RPC.
@@ -162,7 +110,7 @@ pub(super) fn denied(denial: &Denial) -> Status {
         Denial::Outside(why) => unavailable(why),
         Denial::StaleExec => {
             let why = "this node cannot reach a quorum to check your credentials, which stops the command";
-            Problem::new(Code::Aborted, "EXEC_BROKEN", why).status()
+            Problem::new(Reason::ExecBroken, why).status()
         }
         Denial::Stale => unavailable(
             "this node cannot reach a quorum, so it cannot tell whether your credentials are valid; use another node, or \
@@ -284,7 +232,7 @@ pub(crate) fn submit(error: &SubmitError, id: Option<&RequestId>) -> Status {
         SubmitError::Rejected(rejection) => rejected(rejection),
         SubmitError::Unavailable(why) => not_served(why).of_request(id).status(),
         SubmitError::DiskLow(low) => {
-            let mut problem = Problem::new(Code::ResourceExhausted, "DISK_LOW", low.to_string());
+            let mut problem = Problem::new(Reason::DiskLow, low.to_string());
             if let Some(first) = low.0.first() {
                 problem = problem
                     .with("node", &first.node)
@@ -294,9 +242,9 @@ pub(crate) fn submit(error: &SubmitError, id: Option<&RequestId>) -> Status {
             problem.retry_after(RETRY_DISK_LOW).status()
         }
         SubmitError::Overloaded(why) => {
-            Problem::new(Code::ResourceExhausted, "OVERLOADED", why).retry_after(RETRY_OVERLOADED).status()
+            Problem::new(Reason::Overloaded, why).retry_after(RETRY_OVERLOADED).status()
         }
-        SubmitError::Panicked => Problem::new(Code::Internal, "BUG", error.to_string()).status(),
+        SubmitError::Panicked => Problem::new(Reason::Bug, error.to_string()).status(),
     }
 }
 
@@ -304,10 +252,10 @@ pub(crate) fn submit(error: &SubmitError, id: Option<&RequestId>) -> Status {
 pub(crate) fn result_of(error: &SubmitError) -> &'static str {
     match error {
         SubmitError::Rejected(rejection) => rejection.code(),
-        SubmitError::Unavailable(_) => "UNAVAILABLE",
-        SubmitError::Overloaded(_) => "OVERLOADED",
-        SubmitError::DiskLow(_) => "DISK_LOW",
-        SubmitError::Panicked => "BUG",
+        SubmitError::Unavailable(_) => Reason::Unavailable.name(),
+        SubmitError::Overloaded(_) => Reason::Overloaded.name(),
+        SubmitError::DiskLow(_) => Reason::DiskLow.name(),
+        SubmitError::Panicked => Reason::Bug.name(),
     }
 }
 
@@ -317,7 +265,7 @@ pub(crate) fn unavailable(why: &str) -> Status {
 }
 
 fn not_served(why: &str) -> Problem {
-    Problem::new(Code::Unavailable, "UNAVAILABLE", why).retry_after(RETRY_WITHOUT_LEADER)
+    Problem::new(Reason::Unavailable, why).retry_after(RETRY_WITHOUT_LEADER)
 }
 
 /// This node is shutting down, so the caller should try another.
@@ -327,13 +275,13 @@ pub(crate) fn shutting_down() -> Status {
 
 /// The same error as a builder, for a command that was in flight.
 pub(crate) fn stops() -> Problem {
-    Problem::new(Code::Unavailable, "SHUTTING_DOWN", "node is shutting down").retry_after(Duration::ZERO)
+    Problem::new(Reason::ShuttingDown, "node is shutting down").retry_after(Duration::ZERO)
 }
 
 /// An internal error of this node.
 pub(crate) fn fault(why: &str) -> Status {
     tracing::error!(%why, "a request failed with an internal error");
-    Problem::new(Code::Internal, "FAULT", why).status()
+    Problem::new(Reason::Fault, why).status()
 }
 
 /// The status for a failed linearizable read. `knows` describes this node's view of the cluster.
@@ -350,9 +298,7 @@ pub(crate) fn wait(error: WaitError, wanted: Revision) -> Problem {
         WaitError::Timeout { revision } => {
             let text =
                 format!("this node is at revision {revision} and did not reach revision {wanted} in time");
-            Problem::new(Code::Unavailable, "BEHIND", text)
-                .with("revision", &revision)
-                .retry_after(RETRY_WITHOUT_LEADER)
+            Problem::new(Reason::Behind, text).with("revision", &revision).retry_after(RETRY_WITHOUT_LEADER)
         }
         WaitError::Stopped => stops(),
     }
@@ -362,9 +308,7 @@ pub(crate) fn wait(error: WaitError, wanted: Revision) -> Problem {
 pub(crate) fn history(error: &HistoryError) -> Status {
     match error {
         HistoryError::Compacted { oldest } => {
-            Problem::new(Code::OutOfRange, "HISTORY_COMPACTED", error.to_string())
-                .with("oldest_revision", oldest)
-                .status()
+            Problem::new(Reason::HistoryCompacted, error.to_string()).with("oldest_revision", oldest).status()
         }
         HistoryError::NotYet { .. } | HistoryError::Busy => unavailable(&error.to_string()),
         HistoryError::Fault(_) => fault(&error.to_string()),
@@ -374,19 +318,13 @@ pub(crate) fn history(error: &HistoryError) -> Status {
 /// The status for a failed membership change.
 pub(crate) fn membership(error: &MembershipError) -> Status {
     match error {
-        MembershipError::Refused(why) => {
-            Problem::new(Code::FailedPrecondition, "MEMBERSHIP_REFUSED", why).status()
-        }
+        MembershipError::Refused(why) => Problem::new(Reason::MembershipRefused, why).status(),
         MembershipError::NoRoom(why) => {
             // This applies only to this node. Another may have disk space.
-            Problem::new(Code::ResourceExhausted, "NODE_DISK_LOW", why).retry_after(RETRY_DISK_LOW).status()
+            Problem::new(Reason::NodeDiskLow, why).retry_after(RETRY_DISK_LOW).status()
         }
-        MembershipError::NotFound(_) => {
-            Problem::new(Code::NotFound, "MEMBER_NOT_FOUND", error.to_string()).status()
-        }
-        MembershipError::Unreachable(why) => {
-            Problem::new(Code::FailedPrecondition, "PEER_UNREACHABLE", why).status()
-        }
+        MembershipError::NotFound(_) => Problem::new(Reason::MemberNotFound, error.to_string()).status(),
+        MembershipError::Unreachable(why) => Problem::new(Reason::PeerUnreachable, why).status(),
         MembershipError::Unavailable(why) => unavailable(why),
     }
 }
@@ -395,6 +333,7 @@ pub(crate) fn membership(error: &MembershipError) -> Status {
 mod tests {
     use sandkeeper_statemachine::limits::Violation;
     use sandkeeper_statemachine::{SandboxName, Shortage};
+    use tonic::Code;
     use uuid::Uuid;
 
     use super::*;

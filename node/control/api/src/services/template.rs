@@ -4,13 +4,13 @@ use std::time::Duration;
 
 use sandkeeper_control_consensus::replica::View;
 use sandkeeper_control_consensus::wall_clock::wall;
-use sandkeeper_proto::v1;
 use sandkeeper_proto::v1::template_service_server::TemplateService;
+use sandkeeper_proto::{Reason, v1};
 use sandkeeper_statemachine::{
     Command, Outcome, Rejection, Request as CoreRequest, TemplateAction, TemplateCommand,
 };
 use tokio::time::Instant;
-use tonic::{Code, Request, Response, Status};
+use tonic::{Request, Response, Status};
 
 use super::Api;
 use super::call::{Call, DEFAULT_DEADLINE, DEFAULT_LONG_DEADLINE};
@@ -64,7 +64,7 @@ impl Api {
             }
             Outcome::Done => {
                 let text = "the request was already applied, and its template has since been deleted";
-                Err(Problem::new(Code::NotFound, "TEMPLATE_NOT_FOUND", text).status())
+                Err(Problem::new(Reason::TemplateNotFound, text).status())
             }
             _ => Err(fault("unexpected outcome for a template command")),
         }

@@ -3,10 +3,10 @@
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::Registry;
+use sandkeeper_proto::Reason;
 use sandkeeper_telemetry::metrics::{Labels, latency_histogram};
 use tokio::time::Instant;
 use tonic::{Code, Status};
-use tonic_types::StatusExt;
 
 const MODES: [&str; 3] = ["fast", "strong", "batch"];
 const OUTCOMES: [&str; 6] = ["ok", "duplicate", "rejected", "rolled_back", "timeout", "unavailable"];
@@ -65,12 +65,12 @@ impl Drop for CreateTimer<'_> {
 }
 
 fn outcome_of(status: &Status) -> &'static str {
-    let has_reason = |reason: &str| status.get_details_error_info().is_some_and(|info| info.reason == reason);
+    let has_reason = |reason| sandkeeper_proto::status::reason_of(status) == reason;
     match status.code() {
         Code::DeadlineExceeded | Code::Cancelled => "timeout",
         Code::Unavailable | Code::Internal | Code::Unknown | Code::DataLoss => "unavailable",
-        _ if has_reason("OVERLOADED") => "unavailable",
-        _ if has_reason("ROLLED_BACK") => "rolled_back",
+        _ if has_reason(Reason::Overloaded) => "unavailable",
+        _ if has_reason(Reason::RolledBack) => "rolled_back",
         _ => "rejected",
     }
 }

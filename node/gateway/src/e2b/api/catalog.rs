@@ -8,9 +8,8 @@
 use std::collections::BTreeMap;
 
 use axum::body::Bytes;
-use axum::http::StatusCode;
 use prost::Message;
-use sandkeeper_client::{ClientError, v1};
+use sandkeeper_client::{ClientError, Reason, v1};
 
 use super::sandbox::TEMPLATE_LABEL;
 use super::template_name::{TemplateName, is_word};
@@ -79,9 +78,9 @@ pub(super) fn build_ref(caller: &Caller, build_id: &str) -> v1::BuildRef {
 }
 
 /// Turns the error with this reason into `None`.
-pub(super) fn unless<T>(reason: &str, result: Result<T, ClientError>) -> Result<Option<T>, ClientError> {
+pub(super) fn unless<T>(reason: Reason, result: Result<T, ClientError>) -> Result<Option<T>, ClientError> {
     match result {
-        Err(error) if error.reason() == Some(reason) => Ok(None),
+        Err(error) if error.is(reason) => Ok(None),
         result => result.map(Some),
     }
 }
@@ -121,7 +120,7 @@ pub(super) async fn require_own(caller: &Caller, text: &str) -> Result<(), ApiEr
     let Some(Tagged { name, template, .. }) = shared_tags(caller, text).await?.pop() else { return Ok(()) };
     let message =
         format!("{} is a shared template, which only namespace {} can change", name.name, template.namespace);
-    Err(ApiError::new(StatusCode::FORBIDDEN, "PERMISSION_DENIED", message))
+    Err(ApiError::new(Reason::PermissionDenied, message))
 }
 
 /// The caller's own templates and the shared ones.
@@ -186,7 +185,7 @@ pub(super) async fn replaced_build(
         return Ok(None);
     }
     let found = caller.client.get_build(build_ref(caller, id), v1::ReadOptions::default()).await;
-    let build = unless("BUILD_NOT_FOUND", found)?.and_then(|found| found.build).unwrap_or_default();
+    let build = unless(Reason::BuildNotFound, found)?.and_then(|found| found.build).unwrap_or_default();
     if build.status() != v1::BuildStatus::Succeeded || build.labels.get(TEMPLATE_LABEL) != Some(&name.name) {
         return Ok(None);
     }
@@ -196,7 +195,8 @@ pub(super) async fn replaced_build(
     };
     let image = format!("{}@{}", name.template(), build.digest);
     let target = v1::ImageRef { namespace: build.namespace, name: image.clone() };
-    if unless("IMAGE_NOT_FOUND", caller.client.get_image(target, v1::ReadOptions::default()).await)?.is_none()
+    if unless(Reason::ImageNotFound, caller.client.get_image(target, v1::ReadOptions::default()).await)?
+        .is_none()
     {
         return Ok(None);
     }
@@ -227,5 +227,5 @@ pub(super) fn missing(caller: &Caller, name: &str) -> ApiError {
         "template or snapshot {name:?} does not exist in namespace {namespace}; {advice}, or run `sandkeeper template \
          create {example} -n {namespace} --image IMAGE -- :pause`, without --image for the process runtime"
     );
-    ApiError::new(StatusCode::NOT_FOUND, "TEMPLATE_NOT_FOUND", message)
+    ApiError::new(Reason::TemplateNotFound, message)
 }

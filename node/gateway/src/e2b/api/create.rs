@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use axum::extract::State;
 use axum::http::{HeaderMap, StatusCode};
-use sandkeeper_client::v1;
 use sandkeeper_client::v1::create_sandbox_request::Expiry;
+use sandkeeper_client::{Ceilings, Reason, v1};
 use serde::Deserialize;
 
 use super::creation::Creation;
@@ -109,7 +109,8 @@ pub(super) async fn create(
     let ttl = sandbox::first_lifetime(&gateway, &caller, new.timeout).await;
     let kills = new.auto_pause == Some(false) && !always_sends_auto_pause(&headers);
     let mut request = request(new, ttl, &caller, &creation)?;
-    request.labels.extend(network.labels(gateway.config())?);
+    let rules = gateway.rules(caller.namespace()).await;
+    request.labels.extend(network.labels(gateway.config(), &rules)?);
     let names = vec![request.name.clone()];
     let (owner, _connected) = (caller.clone(), queue.disconnected.clone().drop_guard());
     // The caller of a repeatable request may ask for the first sandbox again, and a lost sandbox keeps its volumes.
@@ -122,20 +123,21 @@ pub(super) async fn create(
         async move {
             let attempt = |request| Box::pin(start(owner.clone(), request, egress.clone(), kills));
             let started = replacements.run(&owner, request, attempt).await?;
-            sandbox::update(&owner.client, started, move |sandbox| confirm(sandbox, ttl)).await
+            sandbox::confirm(&owner.client, started, ttl).await
         }
     }));
-    let sandbox = creation.run(&gateway, &caller, names, work).await?;
+    let sandbox = creation.run(&gateway, &caller, names, work).await.map_err(|error| {
+        let longest = Ceilings::from(&*rules).ttl(ttl);
+        let is_too_long =
+            longest < ttl && error.reason == Reason::QuotaExceeded && error.is_permanent_limit();
+        // Frameworks recognize E2B's words.
+        if is_too_long {
+            error.prefixed(format_args!("Timeout cannot be greater than {} seconds", longest.as_secs()))
+        } else {
+            error
+        }
+    })?;
     Ok((StatusCode::CREATED, Json(Connection::to(&gateway, &caller, &sandbox))))
-}
-
-/// Keeps a sandbox that had to wait, and begins its timeout. If the gateway dies before this, the cluster terminates it.
-fn confirm(sandbox: &v1::Sandbox, ttl: Duration) -> Change {
-    if !sandbox.provisional {
-        return Change::default();
-    }
-    let labels = sandbox.labels.clone().into_iter().chain([sandbox::started_now()]).collect();
-    Change { expiry: Some(sandbox::Expiry::After(ttl)), ..Change::labels(labels) }
 }
 
 /// Older SDKs send `autoPause: false` although their user has chosen nothing. That must not override a template.
@@ -260,7 +262,7 @@ async fn from_template(
     }
     let client = caller.client.with_deadline(sandbox::start_deadline(request.queue_timeout));
     let created = holder::evicting(&client, || client.create(request.clone())).await;
-    catalog::unless("TEMPLATE_NOT_FOUND", created).map_err(sandbox::in_e2b_terms)
+    catalog::unless(Reason::TemplateNotFound, created).map_err(sandbox::in_e2b_terms)
 }
 
 /// Makes a request run an earlier build, with the current settings of its template.

@@ -9,10 +9,9 @@ use std::pin::pin;
 
 use aws_lc_rs::digest::{SHA256, digest};
 use axum::extract::FromRequestParts;
-use axum::http::StatusCode;
 use axum::http::request::Parts;
 use futures::future::join_all;
-use sandkeeper_client::{Code, v1};
+use sandkeeper_client::{Code, Reason, v1};
 use sandkeeper_telemetry::trace::in_current_trace;
 use tokio::sync::oneshot;
 use uuid::Uuid;
@@ -23,8 +22,8 @@ use crate::error::ApiError;
 use crate::gateway::Gateway;
 
 /// Rejections after which it is certain that nothing was created, and that a later attempt may succeed.
-const SAFE_TO_RETRY: [&str; 5] =
-    ["NO_CAPACITY", "QUEUE_FULL", "QUOTA_EXCEEDED", "RATE_LIMITED", "TOO_MANY_CALLS"];
+const SAFE_TO_RETRY: [Reason; 5] =
+    [Reason::NoCapacity, Reason::QueueFull, Reason::QuotaExceeded, Reason::RateLimited, Reason::TooManyCalls];
 
 /// One HTTP request that creates sandboxes.
 #[derive(Clone)]
@@ -90,11 +89,7 @@ impl Creation {
         }));
         let result = response.await.unwrap_or_else(|_| Err(interrupted()));
         result.map_err(|error| {
-            if repeatable || SAFE_TO_RETRY.contains(&error.reason.as_str()) {
-                error
-            } else {
-                error.without_retry()
-            }
+            if repeatable || SAFE_TO_RETRY.contains(&error.reason) { error } else { error.without_retry() }
         })
     }
 }
@@ -120,5 +115,5 @@ pub(super) async fn to_completion<T: Send + 'static>(
 
 fn interrupted() -> ApiError {
     let message = "the request was interrupted; see the gateway's log";
-    ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, "INTERNAL", message)
+    ApiError::new(Reason::Internal, message)
 }

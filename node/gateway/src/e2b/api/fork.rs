@@ -13,6 +13,7 @@ use serde::{Deserialize, Serialize};
 
 use super::creation::{self, Creation};
 use super::network;
+use super::queue::{Queue, SharedWait};
 use super::sandbox::{self, Change, Connection, RETAINED_LABEL, TEMPLATE_LABEL};
 use super::unsupported::OtherOptions;
 use crate::auth::Caller;
@@ -42,6 +43,7 @@ pub(super) enum Outcome {
 pub(super) async fn fork(
     State(gateway): State<Gateway>,
     caller: Caller,
+    queue: Queue,
     creation: Creation,
     Path(id): Path<String>,
     Json(request): Json<ForkRequest>,
@@ -55,9 +57,13 @@ pub(super) async fn fork(
     require_files(&caller, &source, "fork").await?;
     let names: Vec<_> = (1..=count).map(|number| format!("{}-{number}", creation.name("e2b-"))).collect();
     let ttl = sandbox::first_lifetime(&gateway, &caller, request.timeout).await;
-    let work = Box::pin(fork_all(caller.clone(), source, names.clone(), ttl, creation.repeatable));
+    let wait = queue.share(&caller.client).await?;
+    let work = Box::pin(fork_all(caller.clone(), source, names.clone(), ttl, creation.repeatable, wait));
     let outcomes = creation.run(&gateway, &caller, names, work).await?.into_iter().map(|fork| match fork {
         Ok(sandbox) => Outcome::Sandbox(Connection::to(&gateway, &caller, &sandbox)),
+        Err(error) if error.is_permanent_limit() => {
+            Outcome::Error { code: StatusCode::BAD_REQUEST.as_u16(), message: error.message }
+        }
         Err(error) => Outcome::Error { code: error.status.as_u16(), message: error.message },
     });
     Ok((StatusCode::CREATED, Json(outcomes.collect())))
@@ -69,13 +75,19 @@ async fn fork_all(
     names: Vec<String>,
     ttl: Duration,
     repeatable: bool,
+    wait: Option<SharedWait>,
 ) -> Result<Vec<Result<v1::Sandbox, ApiError>>, ApiError> {
     let caller = &caller;
+    let wait = wait.as_ref();
+    let queue_timeout = || wait.and_then(SharedWait::remaining);
     // The first fork makes the checkpoint, and the others use it. Only the first has the memory or the image of that
     // moment, so it then waits until the others have copied it.
     let stopped =
         names.len() > 1 && (!sandbox::has_disk(&source) || can_keep_memory(caller, &source).await?);
-    let request = |source: &v1::Sandbox, name: &str| request(source, name, ttl.try_into().ok());
+    let request = |source: &v1::Sandbox, name: &str| v1::ForkSandboxRequest {
+        queue_timeout: queue_timeout(),
+        ..request(source, name, ttl.try_into().ok())
+    };
     let first = v1::ForkSandboxRequest { stopped, ..request(&source, &names[0]) };
     let first = copy_files(caller, &source, first, true, "fork").await?;
     let origin = if stopped { &first } else { &source };
@@ -84,7 +96,7 @@ async fn fork_all(
         .map(|name| v1::ForkSandboxRequest { from_last_checkpoint: true, ..request(origin, name) });
     let others: Vec<_> = others.map(|request| copy(caller, request)).collect();
     let mut copies = join_all(others).await;
-    copies.insert(0, if stopped { start(caller, &first, None).await } else { Ok(first) });
+    copies.insert(0, if stopped { start(caller, &first, queue_timeout()).await } else { Ok(first) });
 
     let mut labels = source.labels.clone();
     labels.remove(RETAINED_LABEL);
@@ -92,11 +104,29 @@ async fn fork_all(
     labels.extend(sandbox::origin_label(&source));
     let mut forks = Vec::new();
     for (name, forked) in names.into_iter().zip(copies) {
-        // The start has replaced the timeout of a sandbox with an expiry policy.
-        let (labels, change) =
-            (labels.clone(), Change::expiry(stopped.then_some(sandbox::Expiry::After(ttl))));
+        let labels = labels.clone();
         forks.push(async move {
-            let started = async { finish(caller, forked?, labels, change, None).await }.await;
+            let started = async {
+                let forked = forked?;
+                let wait = wait.filter(|_| forked.phase() == v1::Phase::Pending && !is_finished(&forked));
+                wait.map(SharedWait::begin).transpose()?;
+                // The start has replaced the timeout of a sandbox with an expiry policy. A wait must not use it up.
+                let margin: Duration =
+                    wait.and_then(|wait| wait.remaining()?.try_into().ok()).unwrap_or_default();
+                let change = Change::expiry(stopped.then_some(sandbox::Expiry::After(ttl + margin)));
+                let running = finish(caller, forked, labels, change, queue_timeout()).await?;
+                if wait.is_none() || running.provisional {
+                    return sandbox::confirm(&caller.client, running, ttl).await;
+                }
+                sandbox::update(&caller.client, running, |_| {
+                    Change::expiry(Some(sandbox::Expiry::After(ttl)))
+                })
+                .await
+            };
+            let started = started.await.map_err(|error| match wait {
+                Some(wait) => wait.explain(error),
+                None => error,
+            });
             if started.is_err() && !repeatable {
                 creation::discard(caller, name).await;
             }

@@ -17,6 +17,7 @@ use crate::auth::Caller;
 use crate::error::ApiError;
 use crate::extract::{Json, Path, Query};
 use crate::gateway::Gateway;
+use crate::preview::{allows_public_traffic, asks_for_public_traffic};
 use crate::signing::Purpose;
 
 #[derive(Serialize)]
@@ -48,7 +49,7 @@ pub(super) struct Info {
 }
 
 impl Info {
-    fn of(gateway: &Gateway, sandbox: &v1::Sandbox) -> Self {
+    fn of(gateway: &Gateway, sandbox: &v1::Sandbox, may_be_public: bool) -> Self {
         let state = State::of(sandbox);
         let expiry = (sandbox.expire_time != 0).then(|| sandbox::timestamp(sandbox.expire_time));
         let resources = sandbox.resources.unwrap_or_default();
@@ -70,7 +71,7 @@ impl Info {
                 .egress
                 .as_ref()
                 .and_then(|egress| egress.allow.is_empty().then_some(false)),
-            network: network::describe(gateway.config(), sandbox),
+            network: network::describe(sandbox, may_be_public && asks_for_public_traffic(sandbox)),
             lifecycle: json!({
                 "onTimeout": if policy.is_some() { "pause" } else { "kill" },
                 "autoResume": policy.is_some_and(|policy| policy.auto_resume),
@@ -88,7 +89,8 @@ pub(super) async fn get(
     let (sandbox, may_enter) = sandbox::find_live(&caller, &id).await?;
     // Older SDKs connect with this call.
     let envd_access_token = may_enter.then(|| caller.issue(&gateway, Purpose::Sandbox, &sandbox.sandbox_id));
-    Ok(Json(Info { envd_access_token, ..Info::of(&gateway, &sandbox) }))
+    let may_be_public = allows_public_traffic(&gateway, caller.namespace()).await;
+    Ok(Json(Info { envd_access_token, ..Info::of(&gateway, &sandbox, may_be_public) }))
 }
 
 #[derive(Deserialize)]
@@ -144,7 +146,9 @@ async fn read_page(
             && filter.template.as_ref().is_none_or(|template| *template == sandbox::template(sandbox))
             && filter.started_after.is_none_or(|time| sandbox::started_at(sandbox) >= time)
     };
-    Ok(paging.read(&caller.client, request, keep).await?.respond(|sandbox| Info::of(gateway, sandbox)))
+    let may_be_public = allows_public_traffic(gateway, caller.namespace()).await;
+    let page = paging.read(&caller.client, request, keep).await?;
+    Ok(page.respond(|sandbox| Info::of(gateway, sandbox, may_be_public)))
 }
 
 /// The list route for older SDKs, which support neither paused sandboxes nor paging.

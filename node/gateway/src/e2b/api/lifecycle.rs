@@ -8,7 +8,7 @@ use std::time::Duration;
 use axum::extract;
 use axum::http::StatusCode;
 use sandkeeper_client::v1::{self, Phase};
-use sandkeeper_client::{Client, ClientError, versions};
+use sandkeeper_client::{Client, ClientError, Reason, versions};
 use serde::Deserialize;
 use tokio_util::sync::CancellationToken;
 
@@ -172,8 +172,8 @@ async fn run(
     };
     let placed = match placed {
         // The resume of another caller was undone, so this one has to queue by itself.
-        Err(error) if error.reason == sandbox::UNDONE && !waits => {
-            return Err(ApiError::new(StatusCode::TOO_MANY_REQUESTS, "NO_CAPACITY", error.message));
+        Err(error) if error.reason == Reason::Terminated && !waits => {
+            return Err(ApiError::new(Reason::NoCapacity, error.message));
         }
         placed => placed?,
     };

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use axum::http::StatusCode;
 use jiff::{SignedDuration, Timestamp};
-use sandkeeper_client::{Code, v1};
+use sandkeeper_client::{Code, Reason, v1};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tokio::time::{sleep, timeout};
@@ -162,7 +162,10 @@ async fn read_log(caller: &Caller, id: &str, page: &mut Page) -> Result<(), ApiE
         let mut stream = match caller.client.logs(request).await {
             // The sandbox does not run, and no log is kept.
             Err(error)
-                if matches!(error.reason(), Some("NOT_RUNNING" | "NOT_ALLOCATED" | "SANDBOX_NOT_FOUND")) =>
+                if matches!(
+                    error.known_reason(),
+                    Reason::NotRunning | Reason::NotAllocated | Reason::SandboxNotFound
+                ) =>
             {
                 return Ok(());
             }
@@ -177,7 +180,7 @@ async fn read_log(caller: &Caller, id: &str, page: &mut Page) -> Result<(), ApiE
     };
     timeout(READ_TIMEOUT, fill).await.map_err(|_| {
         let message = "the log could not be read in time; try again, or use `sandkeeper logs`";
-        ApiError::new(StatusCode::GATEWAY_TIMEOUT, "DEADLINE_EXCEEDED", message)
+        ApiError::new(Reason::DeadlineExceeded, message)
     })??;
     page.end_line();
     Ok(())

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use axum::http::StatusCode;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use jiff::Timestamp;
-use sandkeeper_client::v1;
+use sandkeeper_client::{Reason, v1};
 use serde::{Deserialize, Serialize};
 
 use super::sandbox;
@@ -100,7 +100,7 @@ async fn measure(caller: &Caller, id: &str, with_history: bool) -> Result<Vec<Me
     }
     let request = v1::GetSandboxStatsRequest { r#ref: Some(by_id(id)), history: with_history };
     let stats = match caller.client.stats_with(request).await {
-        Err(error) if error.reason() == Some("NOT_RUNNING") => return Ok(Vec::new()),
+        Err(error) if error.is(Reason::NotRunning) => return Ok(Vec::new()),
         measured => measured?.stats.unwrap_or_default(),
     };
     let limit = sandbox.resources.unwrap_or_default().cpu_millis().unsigned_abs();

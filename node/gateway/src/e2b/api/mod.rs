@@ -21,8 +21,12 @@ mod unsupported;
 mod volumes;
 
 use axum::Router;
+use axum::http::StatusCode;
+use axum::middleware::map_response;
+use axum::response::{IntoResponse as _, Response};
 use axum::routing::{get, post, put};
 
+use crate::error::{ApiError, PermanentLimit};
 use crate::gateway::Gateway;
 
 pub(crate) fn routes() -> Router<Gateway> {
@@ -50,4 +54,13 @@ pub(crate) fn routes() -> Router<Gateway> {
         .merge(templates::routes())
         .merge(volumes::routes())
         .merge(unsupported::routes())
+        .route_layer(map_response(without_false_rate_limit))
+}
+
+/// The SDKs report every 429 as "Rate limit exceeded, please try again later". E2B refuses what can never fit with 400.
+async fn without_false_rate_limit(mut response: Response) -> Response {
+    match response.extensions_mut().remove() {
+        Some(PermanentLimit(error)) => ApiError { status: StatusCode::BAD_REQUEST, ..error }.into_response(),
+        None => response,
+    }
 }

@@ -1,17 +1,19 @@
-//! Lets a create or a resume wait for capacity and quota.
+//! Lets a create, a resume or a fork wait for capacity and quota.
 //!
 //! A request is first tried without waiting, so only those that must wait count towards the limit on waits. It is then
 //! repeated with a queue timeout. The cluster keeps the queue, and undoes the request if its time passes.
 
 use std::convert::Infallible;
+use std::sync::OnceLock;
 use std::time::Duration;
 
 use axum::extract::FromRequestParts;
 use axum::http::request::Parts;
-use sandkeeper_client::{Client, versions};
+use sandkeeper_client::{Client, Reason, Retry, versions};
+use sandkeeper_transport::shares::Permit;
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use super::sandbox::UNDONE;
 use crate::admission::Admission;
 use crate::error::ApiError;
 use crate::gateway::Gateway;
@@ -52,21 +54,68 @@ impl Queue {
             return Box::pin(attempt(None)).await;
         }
         let rejection = match Box::pin(attempt(Some(prost_types::Duration::default()))).await {
-            Err(error) if matches!(error.reason.as_str(), "NO_CAPACITY" | "QUOTA_EXCEEDED") => error,
+            Err(error) if matches!(error.reason, Reason::NoCapacity | Reason::QuotaExceeded) => error,
             result => return result,
         };
-        if self.disconnected.is_cancelled() {
+        if self.disconnected.is_cancelled() || rejection.retry == Retry::Never {
             return Err(rejection);
         }
-        let note = match self.admission.queue() {
+        match self.admission.queue() {
             Ok(_permit) => match Box::pin(attempt(self.timeout.try_into().ok())).await {
-                Err(error) if error.reason == UNDONE => {
-                    format!("it has waited in vain; the gateway's `e2b_queue_timeout` is {:?}", self.timeout)
-                }
-                result => return result,
+                Err(error) if error.reason == Reason::Terminated => Err(self.in_vain(rejection)),
+                result => result,
             },
-            Err(full) => format!("it cannot wait: {full}"),
+            Err(full) => Err(ApiError {
+                message: format!("{} (it cannot wait: {full})", rejection.message),
+                ..rejection
+            }),
+        }
+    }
+
+    /// Lets several sandboxes of one request wait together. `None`: they must fail at once.
+    pub(super) async fn share(self, client: &Client) -> Result<Option<SharedWait>, ApiError> {
+        if self.timeout.is_zero() || !client.has_version(versions::QUEUE_TIMEOUTS).await? {
+            return Ok(None);
+        }
+        let until = Instant::now() + self.timeout;
+        Ok(Some(SharedWait { queue: self, until, permit: OnceLock::new() }))
+    }
+
+    /// The SDKs' retry would wait again, outlast their own timeout, and so hide the reason.
+    fn in_vain(&self, rejection: ApiError) -> ApiError {
+        let note = format!("it has waited in vain; the gateway's `e2b_queue_timeout` is {:?}", self.timeout);
+        ApiError { message: format!("{} ({note})", rejection.message), ..rejection }.without_retry()
+    }
+}
+
+/// The wait of all sandboxes of one request, which counts as one.
+pub(super) struct SharedWait {
+    queue: Queue,
+    until: Instant,
+    permit: OnceLock<Result<Permit, String>>,
+}
+
+impl SharedWait {
+    /// Counts the request towards the limit on waits, once one of its sandboxes has to wait.
+    pub(super) fn begin(&self) -> Result<(), ApiError> {
+        let permit =
+            self.permit.get_or_init(|| self.queue.admission.queue().map_err(|full| full.to_string()));
+        let refuse = |full| {
+            ApiError::new(Reason::NoCapacity, format!("there is no capacity (it cannot wait: {full})"))
         };
-        Err(ApiError { message: format!("{} ({note})", rejection.message), ..rejection })
+        permit.as_ref().map(drop).map_err(refuse)
+    }
+
+    /// The queue timeout for the next sandbox.
+    pub(super) fn remaining(&self) -> Option<prost_types::Duration> {
+        self.until.saturating_duration_since(Instant::now()).try_into().ok()
+    }
+
+    /// Reports a sandbox that the cluster has undone at that timeout as a lack of capacity.
+    pub(super) fn explain(&self, error: ApiError) -> ApiError {
+        if error.reason != Reason::Terminated {
+            return error;
+        }
+        self.queue.in_vain(ApiError::new(Reason::NoCapacity, error.message))
     }
 }

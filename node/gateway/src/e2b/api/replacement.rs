@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 
-use sandkeeper_client::v1;
+use sandkeeper_client::{Reason, v1};
 
 use super::creation::discard;
 use crate::auth::Caller;
@@ -38,7 +38,7 @@ impl Replacements {
                 _ => format!("{}-{count}", request.request_id),
             };
             match start(v1::CreateSandboxRequest { request_id, ..request.clone() }).await {
-                Err(error) if error.reason == "AGENT_LOST" && count < self.limit => {
+                Err(error) if error.reason == Reason::AgentLost && count < self.limit => {
                     tracing::info!(name = request.name, "replacing a new sandbox whose agent is lost");
                     // This frees its name at once.
                     discard(caller, request.name.clone()).await;

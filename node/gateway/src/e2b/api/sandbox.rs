@@ -7,13 +7,14 @@ use std::time::Duration;
 use axum::http::StatusCode;
 use jiff::Timestamp;
 use sandkeeper_client::v1::{self, Phase};
-use sandkeeper_client::{Client, ClientError, Code, versions};
+use sandkeeper_client::{Client, ClientError, Code, Reason, Retry, versions};
 use serde::Serialize;
 
 use crate::auth::Caller;
 use crate::error::ApiError;
 use crate::gateway::{Gateway, by_id};
 use crate::signing::Purpose;
+pub(super) use crate::template_id::{TEMPLATE_LABEL, template_id as template};
 
 /// The SDKs decide from this version which features of commands and files they may use.
 pub(super) const ENVD_VERSION: &str = "0.6.4";
@@ -22,8 +23,6 @@ pub(super) const ENVD_VERSION: &str = "0.6.4";
 pub(super) const RESERVED_PREFIX: &str = "sandkeeper/";
 /// When the owner got the sandbox, in RFC 3339. A warm instance was created earlier than that.
 pub(super) const STARTED_LABEL: &str = "sandkeeper/started-at";
-/// E2B's name for the template or snapshot. Built templates have it, and forks, for which the cluster records none.
-pub(super) const TEMPLATE_LABEL: &str = "sandkeeper/template";
 /// On forks and snapshots: the cluster's template that limits their egress rules.
 const ORIGIN_LABEL: &str = "sandkeeper/origin";
 /// How many seconds the sandbox is kept while it is paused, or `forever`.
@@ -41,8 +40,6 @@ const DEFAULT_TIMEOUT: Duration = Duration::from_secs(300);
 pub(super) const DEFAULT_RETENTION: Duration = Duration::from_hours(24);
 /// How long a request waits for a sandbox to start, which may include pulling its image.
 pub(super) const START_DEADLINE: Duration = Duration::from_mins(5);
-/// The reason with which the cluster ends a create whose queue timeout has passed.
-pub(super) const UNDONE: &str = "TERMINATED";
 /// The most attempts of an update that conflicts with concurrent changes.
 const UPDATE_ATTEMPTS: usize = 32;
 pub(super) const MIB: u64 = 1024 * 1024;
@@ -132,14 +129,6 @@ impl Identity {
 /// The domain for the SDKs' URLs. Without one, they would send tokens and data to E2B's own service.
 pub(super) fn domain(gateway: &Gateway) -> String {
     gateway.config().domain.clone().unwrap_or_else(|| "gateway-has-no-domain.invalid".to_owned())
-}
-
-/// E2B's name for the sandbox's template. That of another namespace is `NAMESPACE/NAME`.
-pub(super) fn template(sandbox: &v1::Sandbox) -> String {
-    match (sandbox.labels.get(TEMPLATE_LABEL), sandbox.template.split_once('/')) {
-        (Some(name), Some((namespace, _))) => format!("{namespace}/{name}"),
-        (name, _) => name.unwrap_or(&sandbox.template).clone(),
-    }
 }
 
 /// The `[NAMESPACE/]NAME` of the template that the sandbox, or the source of a copy, was created from.
@@ -269,11 +258,11 @@ pub(super) async fn enter(caller: &Caller, id: &str) -> Result<v1::Sandbox, ApiE
 }
 
 fn not_found(id: &str) -> ApiError {
-    ApiError::new(StatusCode::NOT_FOUND, "SANDBOX_NOT_FOUND", format!("sandbox {id} was not found"))
+    ApiError::new(Reason::SandboxNotFound, format!("sandbox {id} was not found"))
 }
 
 pub(super) fn conflict(message: impl Into<String>) -> ApiError {
-    ApiError::new(StatusCode::CONFLICT, "FAILED_PRECONDITION", message)
+    ApiError::new(Reason::FailedPrecondition, message)
 }
 
 pub(super) fn has_disk(sandbox: &v1::Sandbox) -> bool {
@@ -293,7 +282,7 @@ pub(super) fn require_disk(sandbox: &v1::Sandbox, action: &str) -> Result<(), Ap
         "{problem}; run `sandkeeper template update {template} --disk 10GiB`, which needs agents with root, and create a new sandbox"
     );
     // The SDKs take a 409 from a pause to mean that the sandbox is already paused.
-    Err(ApiError::new(StatusCode::BAD_REQUEST, "NO_DISK", message))
+    Err(ApiError::new(Reason::NoDisk, message))
 }
 
 /// Makes every stop keep the files of a sandbox, also the one at its timeout.
@@ -336,7 +325,7 @@ pub(super) async fn until_placed(
         .sandbox
         .unwrap_or_default();
     if matches!(reached.phase(), Phase::Stopped | Phase::Suspended | Phase::Gone) {
-        return Err(ApiError::new(StatusCode::CONFLICT, UNDONE, reached.reason));
+        return Err(ApiError::new(Reason::Terminated, reached.reason));
     }
     Ok(reached)
 }
@@ -378,7 +367,7 @@ async fn until_running_or(
         Phase::Lost => {
             let message =
                 format!("the agent of sandbox {} was lost before it ran; try again", sandbox.sandbox_id);
-            Err(ApiError::new(StatusCode::SERVICE_UNAVAILABLE, "AGENT_LOST", message))
+            Err(ApiError::with_status(StatusCode::SERVICE_UNAVAILABLE, Reason::AgentLost, message))
         }
         phase => {
             let phase = phase.as_str_name().trim_start_matches("PHASE_");
@@ -457,13 +446,32 @@ pub(super) async fn update(
             ..Default::default()
         };
         match client.update(request).await {
-            Err(error) if error.reason() == Some("REVISION_MOVED") => {}
+            Err(error) if error.is(Reason::RevisionMoved) => {}
             updated => return Ok(updated.map_err(in_e2b_terms)?.sandbox.unwrap_or_default()),
         }
         sandbox = client.get(target, v1::ReadOptions::default()).await?.sandbox.unwrap_or_default();
     }
     let message = format!("other requests keep changing sandbox {}; try again", sandbox.sandbox_id);
-    Err(ApiError::new(StatusCode::TOO_MANY_REQUESTS, "REVISION_MOVED", message))
+    Err(ApiError {
+        retry: Retry::Later,
+        ..ApiError::with_status(StatusCode::TOO_MANY_REQUESTS, Reason::RevisionMoved, message)
+    })
+}
+
+/// Keeps a sandbox that had to wait, and begins its timeout. If the gateway dies before this, the cluster terminates it.
+pub(super) async fn confirm(
+    client: &Client,
+    sandbox: v1::Sandbox,
+    ttl: Duration,
+) -> Result<v1::Sandbox, ApiError> {
+    let plan = |sandbox: &v1::Sandbox| {
+        if !sandbox.provisional {
+            return Change::default();
+        }
+        let labels = sandbox.labels.clone().into_iter().chain([started_now()]).collect();
+        Change { expiry: Some(Expiry::After(ttl)), ..Change::labels(labels) }
+    };
+    update(client, sandbox, plan).await
 }
 
 /// Converts an error, and names an invalid field as E2B's API does.

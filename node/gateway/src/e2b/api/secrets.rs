@@ -7,7 +7,7 @@ use axum::http::StatusCode;
 use axum::response::Response;
 use axum::routing::get;
 use jiff::Timestamp;
-use sandkeeper_client::v1;
+use sandkeeper_client::{Reason, v1};
 use serde::{Deserialize, Serialize};
 
 use super::unsupported::OtherOptions;
@@ -70,9 +70,9 @@ pub(super) fn select<'a>(secrets: &'a [v1::Secret], text: &str) -> Option<&'a v1
 }
 
 async fn find(caller: &Caller, id: &str) -> Result<v1::Secret, ApiError> {
-    select(&all(caller).await?, id).cloned().ok_or_else(|| {
-        ApiError::new(StatusCode::NOT_FOUND, "SECRET_NOT_FOUND", format!("secret {id:?} was not found"))
-    })
+    select(&all(caller).await?, id)
+        .cloned()
+        .ok_or_else(|| ApiError::new(Reason::SecretNotFound, format!("secret {id:?} was not found")))
 }
 
 #[derive(Deserialize)]

@@ -11,7 +11,7 @@ use std::time::Duration;
 use axum::extract::State;
 use axum::http::StatusCode;
 use axum::response::Response;
-use sandkeeper_client::{ClientError, v1, versions};
+use sandkeeper_client::{ClientError, Reason, v1, versions};
 use serde::{Deserialize, Serialize};
 
 use super::creation::{self, Creation};
@@ -182,7 +182,7 @@ fn is_snapshot(sandbox: &v1::Sandbox) -> bool {
 
 async fn remove(caller: &Caller, snapshot: &v1::Sandbox) -> Result<(), ClientError> {
     match sandbox::terminate(&caller.client, by_id(&snapshot.sandbox_id)).await {
-        Err(error) if error.reason() == Some("SANDBOX_NOT_FOUND") => Ok(()),
+        Err(error) if error.is(Reason::SandboxNotFound) => Ok(()),
         result => result,
     }
 }

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use axum::Router;
 use axum::http::StatusCode;
 use axum::routing::any;
+use sandkeeper_client::Reason;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
@@ -30,13 +31,13 @@ pub(super) async fn templates(_: Caller) -> ApiError {
 }
 
 pub(super) fn not_implemented(message: &str) -> ApiError {
-    ApiError::new(StatusCode::NOT_IMPLEMENTED, "NOT_SUPPORTED", message)
+    ApiError::with_status(StatusCode::NOT_IMPLEMENTED, Reason::NotSupported, message)
 }
 
 /// The error for an option that cannot be honored.
 pub(super) fn option(field: &str, advice: &str) -> ApiError {
     let error = ApiError::invalid(field, format_args!("is not supported; {advice}"));
-    ApiError { reason: "NOT_SUPPORTED".to_owned(), ..error }
+    ApiError { reason: Reason::NotSupported, ..error }
 }
 
 /// The fields of a request that the gateway does not implement. The SDKs send some of them even when they are turned off.

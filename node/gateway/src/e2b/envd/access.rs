@@ -13,7 +13,7 @@ use super::connect::EnvdError;
 use crate::admission::Admission;
 use crate::auth::{header, verify_issued};
 use crate::error::ApiError;
-use crate::gateway::{Gateway, by_id};
+use crate::gateway::{Gateway, Known, by_id};
 use crate::host::Addressed;
 use crate::signing::{Issuer, Purpose};
 use crate::wake;
@@ -24,6 +24,8 @@ pub(super) struct SandboxAccess {
     /// Acts as a user of the sandbox's namespace. Use it only for this sandbox.
     pub client: Client,
     pub sandbox: v1::SandboxRef,
+    /// E2B's name for the sandbox's template.
+    pub template: String,
     /// The user that the request names. Empty: the user of the main command.
     pub user: String,
 }
@@ -37,10 +39,10 @@ impl SandboxAccess {
         issuer: &Issuer,
         user: String,
     ) -> Result<Self, EnvdError> {
-        let namespace = gateway.namespace_of(sandbox_id).await?;
+        let Known { namespace, template } = gateway.known(sandbox_id).await?;
         admission.admit(Claim::namespace(&namespace))?;
         let client = gateway.acting_for(&namespace, &format!("sandbox {sandbox_id}"), issuer)?;
-        Ok(Self { client, sandbox: by_id(sandbox_id), user })
+        Ok(Self { client, sandbox: by_id(sandbox_id), template, user })
     }
 
     /// Makes a call that needs a running sandbox. An idle sandbox is woken first.

@@ -11,7 +11,7 @@ use axum::http::{HeaderMap, Method, StatusCode};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use futures::{Stream, StreamExt};
-use sandkeeper_client::ClientError;
+use sandkeeper_client::{Class, ClientError, Reason, Retry};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
@@ -40,10 +40,10 @@ pub(super) struct EnvdError(pub ApiError);
 
 impl From<ApiError> for EnvdError {
     fn from(error: ApiError) -> Self {
-        if matches!(error.reason.as_str(), "AGENT_LOST" | "AGENT_NOT_CONNECTED") {
+        if matches!(error.reason, Reason::AgentLost | Reason::AgentNotConnected) {
             return Self(ApiError { status: StatusCode::SERVICE_UNAVAILABLE, ..error });
         }
-        if !matches!(error.reason.as_str(), "SANDBOX_NOT_FOUND" | "NOT_RUNNING") {
+        if !matches!(error.reason, Reason::SandboxNotFound | Reason::NotRunning) {
             return Self(error);
         }
         // The SDKs recognize a sandbox that is gone by this status and this message.
@@ -61,14 +61,16 @@ impl From<ClientError> for EnvdError {
 impl EnvdError {
     fn body(&self) -> Value {
         let code = match self.0.status.as_u16() {
-            400 => "invalid_argument",
             401 => "unauthenticated",
             403 => "permission_denied",
             404 => "not_found",
-            409 if self.0.reason.contains("EXISTS") => "already_exists",
+            409 if self.0.reason.class() == Class::AlreadyExists => "already_exists",
             409 => "failed_precondition",
-            413 | 429 | 507 => "resource_exhausted",
-            500 if self.0.reason == "DATA_LOSS" => "data_loss",
+            // The SDKs report this code as a rate limit, and frameworks retry that.
+            429 if self.0.retry != Retry::Never => "resource_exhausted",
+            400 | 413 | 429 => "invalid_argument",
+            507 => "internal",
+            500 if self.0.reason == Reason::DataLoss => "data_loss",
             415 | 501 => "unimplemented",
             502 | 503 => "unavailable",
             408 | 504 => "deadline_exceeded",
@@ -241,12 +243,12 @@ fn check_encoding(headers: &HeaderMap) -> Result<(), ApiError> {
         let message = format!(
             "only the JSON codec is supported; send Content-Type {UNARY_TYPE}, or {STREAM_TYPE} for a stream"
         );
-        return Err(ApiError::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, "UNSUPPORTED_MEDIA_TYPE", message));
+        return Err(ApiError::new(Reason::UnsupportedMediaType, message));
     }
     for name in ["Content-Encoding", "Connect-Content-Encoding"] {
         if headers.get(name).is_some_and(|encoding| encoding != "identity") {
             let message = format!("compressed messages are not supported; omit {name}, or send `identity`");
-            return Err(ApiError::new(StatusCode::NOT_IMPLEMENTED, "NOT_SUPPORTED", message));
+            return Err(ApiError::with_status(StatusCode::NOT_IMPLEMENTED, Reason::NotSupported, message));
         }
     }
     Ok(())

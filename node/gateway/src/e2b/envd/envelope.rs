@@ -1,7 +1,7 @@
 //! The framing of Connect streams: each message follows a flag byte and its length in four big-endian bytes.
 
-use axum::http::StatusCode;
 use bytes::{Buf, Bytes, BytesMut};
+use sandkeeper_client::Reason;
 use serde::Serialize;
 
 use crate::error::ApiError;
@@ -56,7 +56,7 @@ impl Decoder {
         let length = u32::from_be_bytes(length) as usize;
         if length > MAX_BODY_BYTES {
             let message = format!("a message of {length} bytes exceeds the limit of {MAX_BODY_BYTES} bytes");
-            return Err(ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, "REQUEST_TOO_LARGE", message));
+            return Err(ApiError::new(Reason::RequestTooLarge, message));
         }
         if self.0.len() < HEADER_BYTES + length {
             return Ok(None);

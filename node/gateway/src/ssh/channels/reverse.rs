@@ -9,7 +9,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use russh::server::{Handle, Msg};
 use russh::{Channel, ChannelId};
-use sandkeeper_client::{Client, ClientError, Code, Incoming, ListenAddress, Listener};
+use sandkeeper_client::{Client, ClientError, Code, Incoming, ListenAddress, Listener, Reason};
 use sandkeeper_transport::shares::Permit;
 use tokio::sync::Semaphore;
 use tokio::time::{sleep, timeout};
@@ -192,8 +192,8 @@ impl Reverse {
             let mut error = self.accept_all(forward, &target.client, listener).await;
             let mut pause = FIRST_PAUSE;
             *listener = loop {
-                let is_final = error.code() == Some(Code::PermissionDenied)
-                    || error.reason() == Some("SANDBOX_NOT_FOUND");
+                let is_final =
+                    error.code() == Some(Code::PermissionDenied) || error.is(Reason::SandboxNotFound);
                 if is_final || matches!(forward, Forward::Agent(_)) {
                     return tracing::debug!(%error, "a listener of an SSH connection has ended");
                 }

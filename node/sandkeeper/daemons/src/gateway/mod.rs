@@ -296,9 +296,7 @@ async fn authenticate(client: &Client) -> Result<v1::WhoAmIResponse, CliError> {
             Err(error) => error,
         };
         match error.code() {
-            Some(Code::Unauthenticated)
-                if !error.reason().is_some_and(|reason| reason.starts_with("TLS_")) =>
-            {
+            Some(Code::Unauthenticated) if !error.known_reason().is_tls_mismatch() => {
                 return Err(anyhow!(
                     "the cluster rejects the gateway's credentials: {error}; {HOW_TO_AUTHENTICATE}"
                 )

@@ -103,8 +103,7 @@ async fn identify(globals: &Globals) -> Result<v1::WhoAmIResponse, CliError> {
 }
 
 fn needs_token(error: &ClientError) -> bool {
-    error.code() == Some(Code::Unauthenticated)
-        && !error.reason().is_some_and(|reason| reason.starts_with("TLS_"))
+    error.code() == Some(Code::Unauthenticated) && !error.known_reason().is_tls_mismatch()
 }
 
 fn who(me: &v1::WhoAmIResponse) -> String {

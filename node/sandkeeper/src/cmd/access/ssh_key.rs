@@ -9,7 +9,7 @@ use sandkeeper_cli_base::context::Context;
 use sandkeeper_cli_base::error::CliError;
 use sandkeeper_cli_base::output::{self, note};
 use sandkeeper_cli_base::{human, roles, text_file};
-use sandkeeper_client::{Code, v1};
+use sandkeeper_client::{Code, Reason, v1};
 use sandkeeper_control::ssh_key::{SshKeyId, check_format, id_of_fingerprint, parse};
 
 use super::ssh_signature;
@@ -188,7 +188,7 @@ async fn remove(key: String, request_id: Option<String>, context: &Context) -> R
             .await
         {
             Ok(answer) => context.output.item(&answer, |_| format!("removed SSH key {id}"))?,
-            Err(error) if error.reason() == Some("SSH_KEY_NOT_FOUND") => {
+            Err(error) if error.is(Reason::SshKeyNotFound) => {
                 if let Some(earlier) = failure.replace(error) {
                     note(format!("error: {earlier}"));
                 }

@@ -11,6 +11,7 @@ use sandkeeper_client::v1;
 use super::view;
 
 const RULES: &str = "Rules for each sandbox";
+const SDKS: &str = "Defaults for E2B's SDKs";
 
 /// Set, show and delete the quotas of namespaces
 #[derive(Args, Debug)]
@@ -31,6 +32,7 @@ enum QuotaCommand {
     #[command(after_help = "Examples:\n  \
         sandkeeper quota set -n builds --sandboxes 100 --cpu 32 --memory 64GiB --storage 1TiB\n  \
         sandkeeper quota set --default --sandboxes 20 --default-memory 512MiB --max-memory 4GiB --max-ttl 24h\n  \
+        sandkeeper quota set -n agents --template-warm-min 2 --public-traffic\n  \
         sandkeeper quota set -n builds --cpu unlimited --runtime-class none")]
     Set {
         #[command(flatten)]
@@ -127,6 +129,18 @@ struct Limits {
     /// Runtime class that every sandbox gets; another one is rejected
     #[arg(long, value_name = "CLASS", value_parser = NonEmptyStringValueParser::new(), help_heading = RULES)]
     runtime_class: Option<String>,
+    /// Warm instances of each new template that an SDK builds [default: 0]
+    #[arg(long, value_name = "N", help_heading = SDKS)]
+    template_warm_min: Option<u32>,
+    /// Give such templates --save-memory, so that a pause frees their capacity
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", help_heading = SDKS)]
+    template_save_memory: Option<bool>,
+    /// Runtime class of such templates, such as gvisor
+    #[arg(long, value_name = "CLASS", value_parser = NonEmptyStringValueParser::new(), help_heading = SDKS)]
+    template_runtime_class: Option<String>,
+    /// Make all ports of the sandboxes that an SDK creates public, as on E2B
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", help_heading = SDKS)]
+    public_traffic: Option<bool>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -260,14 +274,29 @@ fn request(limits: &Limits, namespace: String) -> v1::SetQuotaRequest {
     );
     let max = amounts("max", [limits.max_cpu, limits.max_memory, limits.max_disk, limits.max_ttl]);
     let max_build_disk_bytes = field("max_build_disk_bytes", limits.max_build_disk);
-    let mut runtime_class = limits.runtime_class.clone().unwrap_or_default();
-    if removes_rule(&runtime_class) {
-        runtime_class.clear();
-        unset.push("runtime_class".to_owned());
-    }
+    let mut class = |name: &str, given: Option<&str>| match given {
+        Some(text) if removes_rule(text) => {
+            unset.push(name.to_owned());
+            String::new()
+        }
+        given => given.unwrap_or_default().to_owned(),
+    };
+    let runtime_class = class("runtime_class", limits.runtime_class.as_deref());
+    let templates = if_set(v1::TemplateDefaults {
+        warm_min: limits.template_warm_min,
+        save_memory: limits.template_save_memory,
+        runtime_class: class("templates.runtime_class", limits.template_runtime_class.as_deref()),
+    });
     let stop_on_expiry = limits.on_expiry.map(|action| action == OnExpiry::Stop);
-    let rules =
-        if_set(v1::SandboxRules { defaults, max, runtime_class, stop_on_expiry, max_build_disk_bytes });
+    let rules = if_set(v1::SandboxRules {
+        defaults,
+        max,
+        runtime_class,
+        stop_on_expiry,
+        max_build_disk_bytes,
+        templates,
+        public_traffic: limits.public_traffic,
+    });
     let default_quota = namespace.is_empty();
     v1::SetQuotaRequest { namespace, limits: Some(totals), unset, rules, default_quota, delete: false }
 }

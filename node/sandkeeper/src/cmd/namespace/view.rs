@@ -7,16 +7,21 @@ use sandkeeper_client::v1;
 
 const TOTALS: [&str; 6] = ["NAMESPACE", "SANDBOXES", "CPU", "MEMORY", "STORAGE", "INHERITED"];
 const RULES: [&str; 7] = ["NAMESPACE", "EACH SANDBOX", "CPU", "MEMORY", "DISK", "TTL", "RUNTIME CLASS"];
+const SDKS: [&str; 5] =
+    ["NAMESPACE", "TEMPLATE WARM MIN", "TEMPLATE SAVES MEMORY", "TEMPLATE RUNTIME CLASS", "PUBLIC TRAFFIC"];
 
-/// A table of the totals, followed by one of the rules for each sandbox if there are any.
+/// A table of the totals, followed by those of the rules for each sandbox and of the defaults for SDKs, if there are any.
 pub fn quotas<'a>(quotas: impl IntoIterator<Item = &'a v1::Quota>) -> String {
     let quotas: Vec<_> = quotas.into_iter().collect();
     if quotas.is_empty() {
         return "No quotas.".to_owned();
     }
-    let table = output::table(&TOTALS, quotas.iter().copied().map(totals));
-    let rules: Vec<_> = quotas.into_iter().filter_map(rules).flatten().collect();
-    if rules.is_empty() { table } else { format!("{table}\n\n{}", output::table(&RULES, rules)) }
+    let mut tables = vec![output::table(&TOTALS, quotas.iter().copied().map(totals))];
+    let rules: Vec<_> = quotas.iter().copied().filter_map(rules).flatten().collect();
+    tables.extend((!rules.is_empty()).then(|| output::table(&RULES, rules)));
+    let defaults: Vec<_> = quotas.into_iter().filter_map(sdk_defaults).collect();
+    tables.extend((!defaults.is_empty()).then(|| output::table(&SDKS, defaults)));
+    tables.join("\n\n")
 }
 
 /// A table of namespaces.
@@ -77,4 +82,17 @@ fn rules(quota: &v1::Quota) -> Option<[Vec<String>; 2]> {
         ]
     };
     Some([row("default", rules.defaults.unwrap_or_default()), row("maximum", max)])
+}
+
+fn sdk_defaults(quota: &v1::Quota) -> Option<Vec<String>> {
+    let rules = quota.rules.as_ref()?;
+    let templates = rules.templates.as_ref()?;
+    let yes_or_no = |is_on| if is_on { "yes" } else { "no" }.to_owned();
+    Some(vec![
+        name(quota),
+        templates.warm_min().to_string(),
+        yes_or_no(templates.save_memory()),
+        human::or_none(&templates.runtime_class),
+        yes_or_no(rules.public_traffic()),
+    ])
 }

@@ -1,7 +1,7 @@
 //! `create --require-fit`: sends a request without its wait first, because the refusal tells whether waiting can help.
 
-use sandkeeper_cli_base::error::{missing_capability, never_fits};
-use sandkeeper_client::{Client, ClientError, Refusal, v1};
+use sandkeeper_client::Retry;
+use sandkeeper_client::{Client, ClientError, Reason, Refusal, v1};
 
 /// The same request, which fails instead of waiting for capacity.
 pub fn without_wait(request: &v1::CreateSandboxRequest) -> v1::CreateSandboxRequest {
@@ -53,10 +53,10 @@ async fn check_uncounted_agents(client: &Client, refusal: &mut Refusal, size: v1
 }
 
 fn may_fit_later(error: &ClientError) -> bool {
-    error.refusal().is_some_and(|refusal| match refusal.reason.as_deref() {
-        Some("NO_CAPACITY") => !never_fits(refusal) && missing_capability(refusal).is_none(),
+    error.refusal().is_some_and(|refusal| match refusal.known_reason() {
+        Reason::NoCapacity => refusal.retry() != Retry::Never,
         // The server decides whether a request may wait for its quota. An earlier run may have used the ID to wait.
-        Some("QUOTA_EXCEEDED" | "REQUEST_ID_REUSED") => true,
+        Reason::QuotaExceeded | Reason::RequestIdReused => true,
         _ => false,
     })
 }

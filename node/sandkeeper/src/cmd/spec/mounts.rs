@@ -5,7 +5,7 @@ use std::time::Duration;
 use clap::Args;
 use clap::builder::NonEmptyStringValueParser;
 use sandkeeper_cli_base::parse;
-use sandkeeper_client::{Client, ClientError, v1};
+use sandkeeper_client::{Client, ClientError, Reason, v1};
 use tokio::time::Instant;
 
 /// How long a create waits for terminating sandboxes to release its volumes.
@@ -70,7 +70,7 @@ pub async fn create_when_released(
 
 /// The ID of the sandbox that caused a refusal, if that sandbox is about to release the volume.
 fn terminating_holder(error: &ClientError) -> Option<String> {
-    let refusal = error.refusal().filter(|refusal| refusal.reason.as_deref() == Some("VOLUME_IN_USE"))?;
+    let refusal = error.refusal().filter(|refusal| refusal.known_reason() == Reason::VolumeInUse)?;
     let phase = refusal.details.get("holder_phase")?;
     refusal.details.get("holder_id").filter(|_| phase == "TERMINATING").cloned()
 }

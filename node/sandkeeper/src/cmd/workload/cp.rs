@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use clap::Args;
-use sandkeeper_archive::{Owner, Place, UnpackOptions, pack, top_level_name, unpack_with};
+use sandkeeper_archive::{Owner, PackOptions, Place, UnpackOptions, pack_with, top_level_name, unpack_with};
 use sandkeeper_cli_base::context::Context;
 use sandkeeper_cli_base::error::CliError;
 use sandkeeper_cli_base::interrupt::Interrupt;
@@ -50,6 +50,9 @@ pub struct CpArgs {
     /// Keep the numeric owner and group of each file
     #[arg(short, long, conflicts_with = "user")]
     archive: bool,
+    /// Copy a file that changes meanwhile as it was read, instead of failing
+    #[arg(long)]
+    allow_changes: bool,
 }
 
 /// One end of a copy.
@@ -95,14 +98,16 @@ pub async fn run(args: CpArgs, context: &Context) -> Result<(), CliError> {
     match (end(&args.source), end(&args.destination)) {
         (End::Sandbox { name, path }, to @ (End::Here(_) | End::Stream)) => {
             let options = local_options(&path, keep_owners);
-let exec = start(name, ExecTask::ReadFiles(v1::ReadFiles { path, user })).await?;
+let exec = start(name, ExecTask::ReadFiles(v1::ReadFiles { path, user, allow_changes: args.allow_changes })).await?;
             with_bar(&what, seen, receive(exec, to, options, counted)).await
         }
         (from @ (End::Here(_) | End::Stream), End::Sandbox { name, path }) => {
             let into_directory = from == End::Stream;
             let task = v1::WriteFiles { path, into_directory, user, keep_owners };
 let exec = start(name, ExecTask::WriteFiles(task)).await?;
-            with_bar(&what, seen, send(exec, from, counted)).await
+            let mut options = PackOptions::default();
+            options.allow_changes = args.allow_changes;
+            with_bar(&what, seen, send(exec, from, options, counted)).await
         }
         (End::Sandbox { .. }, End::Sandbox { .. }) => Err(CliError::Usage(
             "cannot copy between two sandboxes directly; use a pipe: `sandkeeper cp a:PATH - | sandkeeper cp - b:PATH`"
@@ -113,13 +118,13 @@ let exec = start(name, ExecTask::WriteFiles(task)).await?;
 }
 
 /// Copies into the sandbox.
-async fn send(exec: Exec, from: End, copied: Arc<AtomicU64>) -> Result<(), CliError> {
+async fn send(exec: Exec, from: End, options: PackOptions, copied: Arc<AtomicU64>) -> Result<(), CliError> {
     let (input, output) = exec.split();
     let (sender, mut pieces) = mpsc::channel::<Bytes>(AHEAD);
     let packing = spawn_blocking(move || -> anyhow::Result<()> {
         let mut stream = BufWriter::with_capacity(PIECE, Sending(sender));
         match from {
-            End::Here(path) => pack(&path, &mut stream)?,
+            End::Here(path) => pack_with(&path, &mut stream, &options)?,
             _ => drop(io::copy(&mut io::stdin().lock(), &mut stream)?),
         }
         Ok(stream.flush()?)

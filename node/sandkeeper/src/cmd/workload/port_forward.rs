@@ -12,7 +12,7 @@ use sandkeeper_cli_base::error::CliError;
 use sandkeeper_cli_base::human;
 use sandkeeper_cli_base::interrupt::Interrupt;
 use sandkeeper_cli_base::output::{self, note};
-use sandkeeper_client::{Bytes, Client, ClientError, Code, PortReader, PortWriter, v1};
+use sandkeeper_client::{Bytes, Client, ClientError, Code, PortReader, PortWriter, Reason, v1};
 use serde::Serialize;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
@@ -162,7 +162,7 @@ async fn accept(listener: &TcpListener) -> TcpStream {
 
 fn is_permanent(error: &ClientError) -> bool {
     matches!(error.code(), Some(Code::Unimplemented | Code::Unauthenticated))
-        || matches!(error.reason(), Some("SANDBOX_NOT_FOUND" | "PERMISSION_DENIED"))
+        || matches!(error.known_reason(), Reason::SandboxNotFound | Reason::PermissionDenied)
 }
 
 /// Carries one connection. After a failure it is reset, so that its peer does not treat partial data as complete.

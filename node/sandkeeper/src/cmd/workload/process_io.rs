@@ -11,7 +11,7 @@ use sandkeeper_cli_base::error::{BROKEN_PIPE, CliError};
 use sandkeeper_cli_base::human;
 use sandkeeper_cli_base::json::Shown;
 use sandkeeper_cli_base::output::{self, Output, Pipe, note};
-use sandkeeper_client::{Bytes, ExecEvent, ExecOutput, v1};
+use sandkeeper_client::{Bytes, ExecEvent, ExecOutput, Reason, v1};
 use tokio::sync::mpsc;
 
 /// The most bytes that are read from standard input at once.
@@ -44,10 +44,10 @@ pub fn exit_with(end: Result<i32, CliError>) -> Result<(), CliError> {
 
 /// The exit code of a failure that is not the command's.
 fn own_code(error: &CliError) -> u8 {
-    let reason = if let CliError::Client(error) = error { error.reason() } else { None };
+    let reason = if let CliError::Client(error) = error { error.known_reason() } else { Reason::Unknown };
     match reason {
-        Some("PROGRAM_NOT_FOUND") => NOT_FOUND,
-        Some("CAN_NOT_START") => CAN_NOT_START,
+        Reason::ProgramNotFound => NOT_FOUND,
+        Reason::CanNotStart => CAN_NOT_START,
         _ => FAILED,
     }
 }

@@ -4,11 +4,12 @@ use bytes::Bytes;
 use futures::stream::{self, BoxStream};
 use futures::{StreamExt, TryStreamExt};
 use sandkeeper_control_leader::wire::blob_ref;
+use sandkeeper_proto::Reason;
 use sandkeeper_statemachine::{
     Actor, BlobAction, BlobDigest, CatalogAction, Label, Rejection, State, StoredBlob,
 };
 use sandkeeper_store::{BLOB_PART_BYTES, BlobRef, Store};
-use tonic::{Code, Status};
+use tonic::Status;
 
 use super::store_unavailable;
 use crate::services::Api;
@@ -85,6 +86,6 @@ impl Api {
         )
         .await?;
         let text = format!("cannot read blob {digest}: {error}; import, push or build its image again");
-        Err(Problem::new(Code::DataLoss, "BLOB_DAMAGED", text).status())
+        Err(Problem::new(Reason::BlobDamaged, text).status())
     }
 }

@@ -14,11 +14,12 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use sandkeeper_control_leader::wire::catalog_request;
+use sandkeeper_proto::Reason;
 use sandkeeper_statemachine::{Actor, CatalogAction, Label, Rejection, State};
 use sandkeeper_store::Store;
 use sandkeeper_transport::shares::{Claim, Permit, Pool};
 use tokio::time::{Instant, sleep};
-use tonic::{Code, Status};
+use tonic::Status;
 
 pub(super) use self::blobs::{MESSAGE_BYTES, speaks_for};
 use super::Api;
@@ -88,7 +89,7 @@ impl Api {
 }
 
 pub(super) fn store_unavailable(error: impl std::fmt::Display) -> Status {
-    Problem::new(Code::Unavailable, "STORE_UNAVAILABLE", format!("{error}")).status()
+    Problem::new(Reason::StoreUnavailable, format!("{error}")).status()
 }
 
 async fn take_turn(pool: &Pool, namespace: &Label) -> Result<Permit, Status> {
@@ -103,7 +104,7 @@ pub(super) async fn take_turns(pool: &Pool, share: &str, count: usize) -> Result
             Ok(permit) => return Ok(permit),
             Err(_) if Instant::now() < deadline => sleep(START_RETRY).await,
             Err(full) => {
-                let problem = Problem::new(Code::Unavailable, "TOO_MANY_TRANSFERS", full.to_string());
+                let problem = Problem::new(Reason::TooManyTransfers, full.to_string());
                 return Err(problem.retry_after(Duration::from_secs(1)).status());
             }
         }

@@ -6,11 +6,12 @@ use aws_lc_rs::digest::{Context, SHA256};
 use bytes::Bytes;
 use futures::TryStreamExt;
 use futures::stream::BoxStream;
+use sandkeeper_proto::Reason;
 use sandkeeper_statemachine::{Actor, BlobAction, BlobDigest, CatalogAction, UPLOAD_LEASE};
 use sandkeeper_store::{BlobPart, BlobRef, Store};
 use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::{Instant, timeout};
-use tonic::{Code, Status};
+use tonic::Status;
 use uuid::Uuid;
 
 use super::{IDLE_TIMEOUT, store_unavailable};
@@ -109,7 +110,7 @@ impl Upload {
 }
 
 fn mismatch(message: String) -> Status {
-    Problem::new(Code::InvalidArgument, "BLOB_MISMATCH", message).status()
+    Problem::new(Reason::BlobMismatch, message).status()
 }
 
 /// Cuts a blob into parts, and hashes it.

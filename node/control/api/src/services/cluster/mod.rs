@@ -12,12 +12,12 @@ use sandkeeper_control_consensus::raft::digests::NoDigests;
 use sandkeeper_control_consensus::raft::node::{NodeStatus, Role};
 use sandkeeper_control_consensus::wall_clock::wall;
 use sandkeeper_control_leader::volume_store::inherited_blobs;
-use sandkeeper_proto::v1;
 use sandkeeper_proto::v1::cluster_service_server::ClusterService;
+use sandkeeper_proto::{Reason, v1};
 use sandkeeper_statemachine::{BackupChange, Command, Revision, State};
 use sandkeeper_transport::address::Address;
 use tokio::time::{Instant, sleep};
-use tonic::{Code, Request, Response, Status};
+use tonic::{Request, Response, Status};
 
 use super::Api;
 use super::call::{Call, DEFAULT_DEADLINE};
@@ -104,7 +104,7 @@ impl Api {
             }
             if Instant::now() >= deadline {
                 let text = "the snapshot is still being written";
-                return Err(Problem::new(Code::DeadlineExceeded, "SNAPSHOT_NOT_READY", text).status());
+                return Err(Problem::new(Reason::SnapshotNotReady, text).status());
             }
             sleep(SNAPSHOT_POLL).await;
             // A snapshot that was already in progress may be too old, and openraft ignores triggers meanwhile.

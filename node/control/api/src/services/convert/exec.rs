@@ -38,7 +38,7 @@ pub(crate) fn exec_task(wire: Option<v1::ExecTask>) -> Result<v1::ExecTask, Reje
     let task = wire.and_then(|wire| wire.task).ok_or_else(no_task)?;
     checked(|fields| match &task {
         Task::Command(command) => check_command(fields, "start.task.command.", command),
-        Task::ReadFiles(v1::ReadFiles { path, user }) => {
+        Task::ReadFiles(v1::ReadFiles { path, user, .. }) => {
             check_path(fields, "start.task.read_files.path", path);
             check_user(fields, "start.task.read_files.user", user);
         }

@@ -119,12 +119,18 @@ pub(crate) fn task(input: &JobInput) -> v1::JobTask {
         blob: None,
     };
     if let Some(options) = &input.options {
-        return v1::JobTask {
+        let mut task = v1::JobTask {
             command: input.command.clone(),
             run_memory_limit: options.memory.map_or(0, |memory| memory.command),
             max_result_bytes: options.result_bytes,
             ..decoded(&options.task)
         };
+        for (link, first) in task.links().collect::<Vec<_>>() {
+            let v1::JobCase { stdin, expected_output, .. } = task.cases[first].clone();
+            task.cases[link].stdin = stdin;
+            task.cases[link].expected_output = expected_output;
+        }
+        return task;
     }
     v1::JobTask {
         command: input.command.clone(),

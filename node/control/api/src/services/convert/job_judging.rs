@@ -7,7 +7,12 @@ use sandkeeper_statemachine::limits::check_program;
 
 use super::Fields;
 
-pub(super) const MAX_CASES: usize = 1_000;
+/// The most cases with data of their own.
+const MAX_TESTS: usize = 1_000;
+/// With links. The result of this many fits into a log entry.
+pub(super) const MAX_CASES: usize = 5_000;
+/// The agent gets a copy for each link, in one message.
+const MAX_LINKED_BYTES: usize = 512 << 10;
 pub(super) const MAX_PASSES: u32 = 100;
 /// The results of this many groups, with such names, fit into what a job reserves for its details.
 const MAX_GROUPS: usize = 256;
@@ -18,9 +23,17 @@ const MAX_POINTS: f64 = 1e15;
 /// Rejects settings that would be ignored.
 pub(super) fn check(fields: &mut Fields, task: &v1::JobTask) {
     fields.require(
-        task.cases.len() <= MAX_CASES,
+        task.cases.len() <= MAX_CASES && task.cases.len() - task.links().count() <= MAX_TESTS,
         "task.cases",
-        format!("must have at most {MAX_CASES} cases"),
+        format!("must have at most {MAX_TESTS} cases, or {MAX_CASES} with those that link to others"),
+    );
+    let inline = |data: &Option<v1::JobData>| data.as_ref().map_or(0, |data| data.content.len());
+    let linked = task.links().map(|(_, first)| &task.cases[first]);
+    fields.require(
+        linked.map(|case| inline(&case.stdin) + inline(&case.expected_output)).sum::<usize>()
+            <= MAX_LINKED_BYTES,
+        "task.cases",
+        format!("may link to at most {MAX_LINKED_BYTES} bytes of inline data in all; use blobs"),
     );
     let has_stdin = !task.stdin.is_empty() || task.stdin_blob.is_some();
     fields.require(task.cases.is_empty() || !has_stdin, "task.stdin", "cannot be combined with cases");

@@ -2,7 +2,8 @@
 
 use sandkeeper_proto::v1;
 use sandkeeper_statemachine::{
-    AccessCommand, Amounts, Label, QuotaChange, Rejection, RulesChange, SandboxRules, State,
+    AccessCommand, Amounts, Label, QuotaChange, Rejection, RulesChange, SandboxRules, SdkDefaultsChange,
+    State,
 };
 
 use super::Fields;
@@ -39,8 +40,16 @@ pub(crate) fn change(wire: &v1::SetQuotaRequest) -> Result<(Option<Label>, Acces
     rules.max_build_disk_bytes = unset.change("max_build_disk_bytes", asked.max_build_disk_bytes);
     let class = Some(asked.runtime_class).filter(|class| !class.is_empty());
     rules.runtime_class = unset.change("runtime_class", class.map(Into::into));
+    let templates = asked.templates.unwrap_or_default();
+    let mut sdk = SdkDefaultsChange::default();
+    sdk.warm_min = templates.warm_min;
+    sdk.save_memory = templates.save_memory;
+    let class = Some(templates.runtime_class).filter(|class| !class.is_empty());
+    sdk.runtime_class = unset.change("templates.runtime_class", class.map(Into::into));
+    sdk.public_traffic = asked.public_traffic;
+    rules.sdk = (sdk != SdkDefaultsChange::default()).then(|| Box::new(sdk));
     let known = "must contain only sandboxes, cpu_millis, memory_bytes and storage_bytes, runtime_class, \
-                 max_build_disk_bytes, and amounts such as defaults.cpu_millis or max.ttl_seconds";
+                 max_build_disk_bytes, templates.runtime_class, and amounts such as defaults.cpu_millis or max.ttl_seconds";
     fields.require(unset.names.is_empty(), "unset", known);
     fields.require(!unset.conflicts, "unset", "must not name a limit that is also set");
     let keeps_rules = rules == RulesChange::default();
@@ -99,6 +108,12 @@ pub(crate) fn quota(state: &State, namespace: Option<&Label>) -> v1::Quota {
             stop_on_expiry: rules.stop_on_expiry.map(|()| true),
             max_build_disk_bytes: rules.max_build_disk_bytes,
             runtime_class: rules.runtime_class.unwrap_or_default().into(),
+            public_traffic: rules.sdk.as_ref().map(|sdk| sdk.public_traffic),
+            templates: rules.sdk.map(|sdk| v1::TemplateDefaults {
+                warm_min: Some(sdk.warm_min),
+                save_memory: Some(sdk.save_memory),
+                runtime_class: sdk.runtime_class.unwrap_or_default().into(),
+            }),
         }),
         inherited,
     }

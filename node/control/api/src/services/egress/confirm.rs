@@ -5,12 +5,13 @@ use std::time::Duration;
 
 use futures::{StreamExt, stream};
 use sandkeeper_async::Backoff;
+use sandkeeper_proto::Reason;
 use sandkeeper_statemachine::{
     AgentId, AgentStatus, Capabilities, Held, Label, NetworkMode, Phase, RequestId, Revision, SandboxId,
     State,
 };
 use tokio::time::{Instant, sleep};
-use tonic::{Code, Status};
+use tonic::Status;
 
 use crate::services::Api;
 use crate::services::status::{Problem, wait};
@@ -75,7 +76,7 @@ impl Api {
             "the egress rules of sandbox {id} are recorded but not yet enforced, because agent {agent} has not \
              confirmed them; until it does, the previous rules may apply; repeat the request to wait again"
         );
-        let problem = Problem::new(Code::Unavailable, "EGRESS_NOT_ENFORCED", text);
+        let problem = Problem::new(Reason::EgressNotEnforced, text);
         Err(problem.with("sandbox_id", id).with("agent_id", &agent).of_request(request).status())
     }
 

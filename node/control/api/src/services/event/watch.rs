@@ -19,6 +19,7 @@ use sandkeeper_control_consensus::history::{AppliedEntry, History, HistoryError}
 use sandkeeper_control_consensus::metrics::Metrics;
 use sandkeeper_control_consensus::replica::WaitError;
 use sandkeeper_failpoints::{Bug, planted};
+use sandkeeper_proto::Reason;
 use sandkeeper_proto::encoded::WatchEventsResponse;
 use sandkeeper_statemachine::{EventKind, Revision};
 use sandkeeper_transport::shares::Permit;
@@ -26,7 +27,7 @@ use tokio::sync::mpsc::error::SendTimeoutError;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::{Code, Status};
+use tonic::Status;
 
 use crate::services::convert::event::{Filter, event};
 use crate::services::scope::Scope;
@@ -75,9 +76,11 @@ impl Api {
         if parts.stop.is_cancelled() {
             return Err(shutting_down());
         }
-        let permit = self.inner.watchers.take(&scope.share()).map_err(|full| {
-            Problem::new(Code::ResourceExhausted, "TOO_MANY_WATCHERS", full.to_string()).status()
-        })?;
+        let permit = self
+            .inner
+            .watchers
+            .take(&scope.share())
+            .map_err(|full| Problem::new(Reason::TooManyWatchers, full.to_string()).status())?;
         let history = parts.raft.history().clone();
         let next = if from == 0 {
             // Use the cluster's revision, because a lagging node would deliver old events as new.
@@ -129,7 +132,7 @@ impl Api {
             "the watch started in cluster {wanted}, but this is cluster {ours}, which is a restored or different \
              cluster; list the current state and watch from its revision"
         );
-        Err(Problem::new(Code::OutOfRange, "CLUSTER_REPLACED", text).with("cluster_id", &ours).status())
+        Err(Problem::new(Reason::ClusterReplaced, text).with("cluster_id", &ours).status())
     }
 
     fn cluster_id(&self) -> String {
@@ -148,7 +151,7 @@ impl Api {
             "cannot watch from revision {from}: this cluster is at revision {now}, so it is a restored or different \
              cluster; list the current state and watch from its revision"
         );
-        Err(Problem::new(Code::OutOfRange, "REVISION_AHEAD", text).with("revision", &now).status())
+        Err(Problem::new(Reason::RevisionAhead, text).with("revision", &now).status())
     }
 }
 
@@ -192,7 +195,7 @@ impl End {
                      revision plus 1",
                     SEND_TIMEOUT.as_secs()
                 );
-                Some(Problem::new(Code::ResourceExhausted, "SLOW_WATCHER", text).status())
+                Some(Problem::new(Reason::SlowWatcher, text).status())
             }
             Self::Stopped => Some(shutting_down()),
             Self::History(error) => Some(history_status(&error)),
@@ -358,6 +361,7 @@ fn encode(applied: &AppliedEntry) -> Vec<Bytes> {
 mod tests {
     use sandkeeper_proto::v1;
     use test_lives::world::World;
+    use tonic::Code;
 
     use super::*;
     use crate::services::testing::WorldExt as _;

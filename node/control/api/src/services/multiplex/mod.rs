@@ -13,8 +13,8 @@ use futures::StreamExt;
 use futures::stream::BoxStream;
 use prost::Message;
 use sandkeeper_proto::multiplex::{FULL_MESSAGE_BYTES, MAX_REQUEST_BYTES, MAX_WRITES};
-use sandkeeper_proto::v1;
 use sandkeeper_proto::v1::multiplex_service_server::MultiplexService;
+use sandkeeper_proto::{Reason, v1};
 use sandkeeper_transport::ConnectionInfo;
 use sandkeeper_transport::shares::{Permit, Pool};
 use tokio::runtime::Handle;
@@ -60,9 +60,7 @@ impl MultiplexService for Multiplex {
     ) -> Answer<Self::MultiplexWritesStream> {
         let share = Call::of(&request, DEFAULT_DEADLINE)?.scope().share();
         let permit = self.sessions.take(&share).map_err(|full| {
-            Problem::new(Code::ResourceExhausted, "TOO_MANY_STREAMS", full.to_string())
-                .retry_after(DEFAULT_DEADLINE)
-                .status()
+            Problem::new(Reason::TooManyStreams, full.to_string()).retry_after(DEFAULT_DEADLINE).status()
         })?;
         self.api.parts().metrics.write_sessions.inc();
         let session = Session {

@@ -9,15 +9,15 @@ use std::time::Duration;
 
 use futures::stream::{self, BoxStream};
 use futures::{StreamExt, TryStreamExt};
-use sandkeeper_proto::v1;
 use sandkeeper_proto::v1::store_relay_service_server::StoreRelayService;
+use sandkeeper_proto::{Reason, v1};
 use sandkeeper_statemachine::{AgentId, Rejection};
 use sandkeeper_store::{CheckpointRef, Error, RelayServer, Rights, Store};
 use sandkeeper_transport::shares::{Permit, Pool};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout};
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::{Code, Request, Response, Status, Streaming};
+use tonic::{Request, Response, Status, Streaming};
 use uuid::Uuid;
 
 use self::rights::AgentRights;
@@ -95,10 +95,10 @@ fn status(error: Error) -> Status {
         Error::Denied(why) => rejected(Rejection::PermissionDenied(why)),
         Error::Invalid(why) => rejected(invalid("request", why)),
         Error::Missing { object } => {
-            Problem::new(Code::NotFound, "OBJECT_MISSING", "it is missing").with("object", &object).status()
+            Problem::new(Reason::ObjectMissing, "it is missing").with("object", &object).status()
         }
         Error::Damaged { object, reason } => {
-            Problem::new(Code::DataLoss, "OBJECT_DAMAGED", reason).with("object", &object).status()
+            Problem::new(Reason::ObjectDamaged, reason).with("object", &object).status()
         }
         Error::Unavailable { reason, .. } => store_unavailable(reason),
         other => store_unavailable(other),
@@ -110,7 +110,7 @@ impl Api {
         take_turns(&self.inner.relay.buffers, scope.agent.as_str(), count).await.map_err(|_| {
             let why =
                 "a control node relays too many transfers; add control nodes, or give agents direct access";
-            Problem::new(Code::Unavailable, "TOO_MANY_TRANSFERS", why).status()
+            Problem::new(Reason::TooManyTransfers, why).status()
         })
     }
 

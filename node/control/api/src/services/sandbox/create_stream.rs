@@ -13,16 +13,16 @@ use futures::future::{BoxFuture, FutureExt};
 use futures::stream::{BoxStream, FuturesUnordered, StreamExt};
 use prost::Message;
 use sandkeeper_async::Backoff;
-use sandkeeper_proto::v1;
+use sandkeeper_proto::status::reason_of;
 use sandkeeper_proto::v1::create_sandboxes_request::Message as Incoming;
 use sandkeeper_proto::v1::create_sandboxes_response::Message as Outgoing;
 use sandkeeper_proto::v1::streamed_answer::Result as AnswerResult;
+use sandkeeper_proto::{Reason, v1};
 use sandkeeper_statemachine::limits::STREAM_WINDOW;
 use sandkeeper_statemachine::{Actor, Command, Outcome, Request as CoreRequest, StreamKey, StreamPosition};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, MissedTickBehavior, interval_at, sleep, timeout, timeout_at};
-use tonic::{Code, Status};
-use tonic_types::StatusExt;
+use tonic::Status;
 
 use super::strong_key;
 use crate::access::audit;
@@ -49,7 +49,7 @@ const LONGEST_QUEUE_PAUSE: Duration = Duration::from_millis(160);
 /// The maximum time to detect that a client has cancelled its stream.
 const CANCELLED: Duration = Duration::from_millis(50);
 /// The refusal reasons that end a stream.
-const ENDS: [&str; 2] = ["STREAM_FORGOTTEN", "STREAM_SUPERSEDED"];
+const ENDS: [Reason; 2] = [Reason::StreamForgotten, Reason::StreamSuperseded];
 
 type Requests = BoxStream<'static, Result<v1::CreateSandboxesRequest, Status>>;
 type Responses = BoxStream<'static, Result<v1::CreateSandboxesResponse, Status>>;
@@ -66,9 +66,7 @@ impl Api {
             return Err(shutting_down());
         }
         let permit = self.inner.create_streams.take(&Scope::of(&actor).share()).map_err(|full| {
-            Problem::new(Code::ResourceExhausted, "TOO_MANY_STREAMS", full.to_string())
-                .retry_after(DEFAULT_DEADLINE)
-                .status()
+            Problem::new(Reason::TooManyStreams, full.to_string()).retry_after(DEFAULT_DEADLINE).status()
         })?;
         let (answers, receiver) = mpsc::channel(ANSWERS);
         let (end, ended) = oneshot::channel();
@@ -302,7 +300,7 @@ async fn make(api: Api, request: Arc<CoreRequest>, sequence: u64, bytes: usize) 
     let mut backoff = Backoff::new(QUEUE_PAUSE, LONGEST_QUEUE_PAUSE);
     loop {
         let result = api.make(&request, deadline).await;
-        let full = result.as_ref().is_err_and(|status| reason(status).as_deref() == Some("OVERLOADED"));
+        let full = result.as_ref().is_err_and(|status| reason_of(status) == Reason::Overloaded);
         if full && Instant::now() + backoff.peek() < deadline {
             sleep(backoff.advance()).await;
             continue;
@@ -311,12 +309,8 @@ async fn make(api: Api, request: Arc<CoreRequest>, sequence: u64, bytes: usize) 
     }
 }
 
-fn reason(status: &Status) -> Option<String> {
-    status.get_details_error_info().map(|info| info.reason)
-}
-
 fn is_end(status: &Status) -> bool {
-    reason(status).is_some_and(|reason| ENDS.contains(&reason.as_str()))
+    ENDS.contains(&reason_of(status))
 }
 
 /// The status for a client's protocol violation.

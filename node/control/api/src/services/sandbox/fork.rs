@@ -4,13 +4,14 @@
 use std::time::Duration;
 
 use sandkeeper_control_consensus::replica::View;
+use sandkeeper_proto::Reason;
 use sandkeeper_statemachine::{
     AgentStatus, CauseKind, Command, ForkMemory, Outcome, Phase, Request, RequestKey, Sandbox, SandboxId,
     SandboxRef, StartMode, State, Target,
 };
 use sandkeeper_telemetry::trace::in_current_trace;
 use tokio::time::{Instant, sleep};
-use tonic::{Code, Status};
+use tonic::Status;
 
 use crate::services::Api;
 use crate::services::call::{Call, DEFAULT_DEADLINE};
@@ -157,7 +158,7 @@ impl Api {
             sleep(CHECK_INTERVAL).await;
         }
         let text = "the deadline has passed before the source's memory was saved and uploaded; try again with a longer one";
-        Err(Problem::new(Code::DeadlineExceeded, "CHECKPOINT_PENDING", text).status())
+        Err(Problem::new(Reason::CheckpointPending, text).status())
     }
 
     async fn until_root_uploaded(&self, id: &SandboxId, call: &Call) -> Result<(), Status> {
@@ -167,7 +168,7 @@ impl Api {
         {
             if Instant::now() >= call.deadline {
                 let text = "the deadline has passed before the source's files were uploaded; try again with a longer one";
-                return Err(Problem::new(Code::DeadlineExceeded, "CHECKPOINT_PENDING", text).status());
+                return Err(Problem::new(Reason::CheckpointPending, text).status());
             }
             sleep(CHECK_INTERVAL).await;
         }

@@ -2,13 +2,14 @@
 
 use std::time::Duration;
 
+use sandkeeper_proto::Reason;
 use sandkeeper_statemachine::{
     Actor, CauseKind, Command, Outcome, Phase, Rejection, Report, ReportedState, Request, Sandbox,
     SandboxRef, Target,
 };
 use sandkeeper_telemetry::trace::in_current_trace;
 use tokio::time::{Instant, sleep};
-use tonic::{Code, Status};
+use tonic::Status;
 
 use crate::services::Api;
 use crate::services::call::{Call, DEFAULT_DEADLINE};
@@ -79,12 +80,9 @@ impl Api {
             && self.confirm_terms(&sandbox.id, revision, call.deadline).await.is_some()
         {
             if Instant::now() >= frozen_by {
-                return Err(Problem::new(
-                    Code::Aborted,
-                    "EXEC_BROKEN",
-                    "the agent has not confirmed the freeze",
-                )
-                .status());
+                return Err(
+                    Problem::new(Reason::ExecBroken, "the agent has not confirmed the freeze").status()
+                );
             }
             sleep(FREEZE_CHECK_INTERVAL).await;
         }
@@ -125,5 +123,5 @@ fn not_stopped(sandbox: &Sandbox, why: &str) -> Status {
     let agent = sandbox.holder().map(ToString::to_string).unwrap_or_default();
     let text =
         format!("{} is not stopped, and its files are still on agent {agent}: {why}", sandbox.spec.name);
-    Problem::new(Code::FailedPrecondition, "FILES_NOT_KEPT", text).with("agent_id", &agent).status()
+    Problem::new(Reason::FilesNotKept, text).with("agent_id", &agent).status()
 }

@@ -7,7 +7,7 @@ use futures::StreamExt;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use sandkeeper_control_consensus::raft::page_service::PageReader;
-use sandkeeper_proto::v1;
+use sandkeeper_proto::{Reason, v1};
 use sandkeeper_statemachine::SandboxId;
 use tokio::runtime::Handle;
 use tokio::time::{Instant, timeout_at};
@@ -66,7 +66,7 @@ impl Api {
             current.or_else(|| self.inner.pages.get(token.revision, Instant::now())).ok_or_else(|| {
                 let text =
                     format!("the list at revision {} has expired; start the list again", token.revision);
-                Problem::new(Code::Aborted, "LIST_EXPIRED", text).with("revision", &token.revision).status()
+                Problem::new(Reason::ListExpired, text).with("revision", &token.revision).status()
             })?;
         // Even if the first page was linearizable, later pages reflect the past.
         Ok(self.page_of(&Read { state, linearizable: false }, wire, filter, Some(token.last)).await)

@@ -5,12 +5,12 @@ use std::time::Duration;
 
 use sandkeeper_control_consensus::replica::View;
 use sandkeeper_control_leader::commands::how_to_repeat;
-use sandkeeper_proto::v1;
+use sandkeeper_proto::{Reason, v1};
 use sandkeeper_statemachine::{
     AgentId, AgentStatus, Phase, Rejection, RequestKey, RequestResult, Revision, Sandbox, SandboxRef, State,
 };
 use tokio::time::Instant;
-use tonic::{Code, Status};
+use tonic::Status;
 
 use crate::services::Api;
 use crate::services::call::Call;
@@ -96,14 +96,14 @@ impl Api {
             Progress::Stopped => {
                 let text =
                     format!("sandbox {id} was stopped before it was seen running; it can be started again");
-                Err(Problem::new(Code::FailedPrecondition, "STOPPED", text).with("sandbox_id", id).status())
+                Err(Problem::new(Reason::Stopped, text).with("sandbox_id", id).status())
             }
             Progress::Lost(agent) => {
                 let text = format!(
                     "sandbox {id} is LOST: agent {agent} went silent before the sandbox was seen running; terminate it and \
                      create another, or wait until the agent returns"
                 );
-                Err(Problem::new(Code::FailedPrecondition, "AGENT_LOST", text)
+                Err(Problem::new(Reason::AgentLost, text)
                     .with("sandbox_id", id)
                     .with("agent_id", &agent)
                     .of_request(Some(&key.id))
@@ -111,9 +111,7 @@ impl Api {
             }
             Progress::Ended => {
                 let text = format!("sandbox {id} was terminated before it was seen running");
-                Err(Problem::new(Code::FailedPrecondition, "TERMINATED", text)
-                    .with("sandbox_id", id)
-                    .status())
+                Err(Problem::new(Reason::Terminated, text).with("sandbox_id", id).status())
             }
         }
     }
@@ -121,11 +119,9 @@ impl Api {
     /// The error for a node that is stopping or partitioned while the create continues.
     fn wait_on_elsewhere(&self, why: &Status, key: &RequestKey) -> Status {
         let text = format!("{}; to keep waiting, {}", why.message(), how_to_repeat(&key.id));
-        let reason = if self.parts().stop.is_cancelled() { "SHUTTING_DOWN" } else { "UNAVAILABLE" };
-        Problem::new(Code::Unavailable, reason, text)
-            .of_request(Some(&key.id))
-            .retry_after(Duration::ZERO)
-            .status()
+        let reason =
+            if self.parts().stop.is_cancelled() { Reason::ShuttingDown } else { Reason::Unavailable };
+        Problem::new(reason, text).of_request(Some(&key.id)).retry_after(Duration::ZERO).status()
     }
 
     /// Waits until a sandbox is in one of the phases, or gone.
@@ -192,7 +188,7 @@ fn not_running_yet(sandbox: &Sandbox, key: &RequestKey) -> Status {
         sandbox.id,
         how_to_repeat(&key.id)
     );
-    Problem::new(Code::DeadlineExceeded, "NOT_RUNNING_YET", text)
+    Problem::new(Reason::NotRunningYet, text)
         .with("sandbox_id", &sandbox.id)
         .with("phase", &phase)
         .of_request(Some(&key.id))
@@ -204,10 +200,7 @@ fn still(sandbox: &Sandbox, phases: &[v1::Phase]) -> Status {
     let wanted: Vec<&str> =
         phases.iter().map(|phase| phase.as_str_name().trim_start_matches("PHASE_")).collect();
     let text = format!("sandbox {} is still {phase}, not {}", sandbox.id, wanted.join(" or "));
-    Problem::new(Code::DeadlineExceeded, "STILL_WAITING", text)
-        .with("sandbox_id", &sandbox.id)
-        .with("phase", &phase)
-        .status()
+    Problem::new(Reason::StillWaiting, text).with("sandbox_id", &sandbox.id).with("phase", &phase).status()
 }
 
 #[cfg(test)]

@@ -9,11 +9,11 @@ mod tests;
 
 use std::time::Duration;
 
-use sandkeeper_proto::v1;
+use sandkeeper_proto::{Reason, v1};
 use sandkeeper_statemachine::{Actor, Label, Principal, Rejection, Role, Sandbox, SandboxRef, State};
 use sandkeeper_telemetry::trace::Span;
 use sandkeeper_transport::shares::Claim;
-use tonic::{Code, Request, Status};
+use tonic::{Request, Status};
 
 pub(super) use self::requests::Namespaced;
 use super::call::Call;
@@ -101,7 +101,7 @@ impl Scope {
             "the request names another namespace, but its credentials are limited to namespace {own}; name {own}, or \
              no namespace"
         );
-        Err(Problem::new(Code::PermissionDenied, "PERMISSION_DENIED", text).with("namespace", own).status())
+        Err(Problem::new(Reason::PermissionDenied, text).with("namespace", own).status())
     }
 
     /// Finds a sandbox. The id of another namespace's sandbox gives the error of an id that never existed.

@@ -7,10 +7,10 @@ use futures::stream::BoxStream;
 use futures::{FutureExt as _, StreamExt as _, stream};
 use prost::Message as _;
 use sandkeeper_control_leader::sessions::{Relayed, Tunnel};
-use sandkeeper_proto::v1;
 use sandkeeper_proto::v1::activity_service_server::ActivityService;
 use sandkeeper_proto::v1::exec_output::Output;
 use sandkeeper_proto::v1::open_tunnel::Kind;
+use sandkeeper_proto::{Reason, v1};
 use sandkeeper_statemachine::{AgentId, AgentStatus, Capabilities, Sandbox, State};
 use tokio::time::{Instant, timeout_at};
 use tonic::{Code, Request, Response, Status};
@@ -123,7 +123,7 @@ impl ActivityService for Api {
         }
         if !failures.is_empty() {
             let text = format!("cannot delete the activity on {}; try again", failures.join(", "));
-            return Err(Problem::new(Code::FailedPrecondition, "ACTIVITY_NOT_DELETED", text).status());
+            return Err(Problem::new(Reason::ActivityNotDeleted, text).status());
         }
         Ok(Response::new(v1::DeleteActivityResponse { sandbox_id: trail.id.to_string() }))
     }

@@ -10,12 +10,12 @@ use futures::stream::{BoxStream, FuturesUnordered};
 use futures::{StreamExt, stream};
 use parking_lot::Mutex;
 use sandkeeper_control_leader::sessions::{Relayed, Tunnel};
-use sandkeeper_proto::v1;
 use sandkeeper_proto::v1::activity_service_client::ActivityServiceClient;
 use sandkeeper_proto::v1::exec_sandbox_request::Message;
 use sandkeeper_proto::v1::fleet_service_client::FleetServiceClient;
 use sandkeeper_proto::v1::sandbox_service_client::SandboxServiceClient;
 use sandkeeper_proto::v1::task_service_client::TaskServiceClient;
+use sandkeeper_proto::{Reason, v1};
 use sandkeeper_statemachine::AgentId;
 use sandkeeper_transport::shares::{Claim, Full, Permit};
 use sandkeeper_transport::tls::Dialer;
@@ -27,7 +27,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tonic::metadata::MetadataValue;
 use tonic::transport::Channel;
-use tonic::{Code, Request, Status};
+use tonic::{Request, Status};
 
 use super::failure::failure_of;
 use crate::access::FORWARDED_KEY;
@@ -78,7 +78,7 @@ pub(in crate::services) struct Detour {
 }
 
 pub(in crate::services) fn too_many_tunnels(full: &Full) -> Status {
-    Problem::new(Code::ResourceExhausted, "TOO_MANY_TUNNELS", full.to_string()).status()
+    Problem::new(Reason::TooManyTunnels, full.to_string()).status()
 }
 
 impl Api {

@@ -1,40 +1,41 @@
 //! The statuses of failed tunnels.
 
+use sandkeeper_proto::Reason;
 use sandkeeper_proto::v1::{ErrorCause, TunnelFailure, TunnelFailureKind as Kind};
-use tonic::{Code, Status};
+use tonic::Status;
 use tonic_types::StatusExt as _;
 
 use crate::services::status::Problem;
 
-/// The code and reason of each kind. A sandbox can choose the kind, so no reason here may also describe the cluster's
+/// The reason of each kind. A sandbox can choose the kind, so no reason here may also describe the cluster's
 /// own records or the caller's credentials.
-const STATUSES: [(Kind, Code, &str); 11] = [
-    (Kind::NotRunning, Code::FailedPrecondition, "NOT_RUNNING"),
-    (Kind::NotSupported, Code::FailedPrecondition, "NOT_SUPPORTED"),
-    (Kind::ProgramNotFound, Code::FailedPrecondition, "PROGRAM_NOT_FOUND"),
-    (Kind::CanNotStart, Code::FailedPrecondition, "CAN_NOT_START"),
-    (Kind::TooMany, Code::ResourceExhausted, "TOO_MANY_TUNNELS"),
-    (Kind::NotFound, Code::NotFound, "NOT_FOUND_IN_SANDBOX"),
-    (Kind::AlreadyExists, Code::AlreadyExists, "EXISTS_IN_SANDBOX"),
-    (Kind::PermissionDenied, Code::PermissionDenied, "DENIED_IN_SANDBOX"),
-    (Kind::Invalid, Code::FailedPrecondition, "INVALID_OPERATION"),
-    (Kind::NoSpace, Code::FailedPrecondition, "NO_SPACE_IN_SANDBOX"),
-    (Kind::ConnectionRefused, Code::FailedPrecondition, "CONNECTION_REFUSED"),
+const STATUSES: [(Kind, Reason); 11] = [
+    (Kind::NotRunning, Reason::NotRunning),
+    (Kind::NotSupported, Reason::NotSupported),
+    (Kind::ProgramNotFound, Reason::ProgramNotFound),
+    (Kind::CanNotStart, Reason::CanNotStart),
+    (Kind::TooMany, Reason::TooManyTunnels),
+    (Kind::NotFound, Reason::NotFoundInSandbox),
+    (Kind::AlreadyExists, Reason::ExistsInSandbox),
+    (Kind::PermissionDenied, Reason::DeniedInSandbox),
+    (Kind::Invalid, Reason::InvalidOperation),
+    (Kind::NoSpace, Reason::NoSpaceInSandbox),
+    (Kind::ConnectionRefused, Reason::ConnectionRefused),
 ];
 
 /// The status for a failed tunnel. `broken` is the reason for a failure that may be transient.
-pub(in crate::services) fn failed(failure: TunnelFailure, broken: &'static str) -> Status {
+pub(in crate::services) fn failed(failure: TunnelFailure, broken: Reason) -> Status {
     let known = STATUSES.iter().find(|(kind, ..)| *kind == failure.kind());
-    let (code, reason) = known.map_or((Code::Aborted, broken), |(_, code, reason)| (*code, *reason));
+    let reason = known.map_or(broken, |(_, reason)| *reason);
     let cause = failure.cause();
-    Problem::new(code, reason, failure.reason).caused_by(cause).status()
+    Problem::new(reason, failure.reason).caused_by(cause).status()
 }
 
 /// The failure that another node has reported as `status`.
 pub(in crate::services) fn failure_of(status: &Status) -> TunnelFailure {
     let info = status.get_details_error_info();
     let cause = info.as_ref().and_then(|info| ErrorCause::from_str_name(info.metadata.get("cause")?));
-    let reported = info.map(|info| info.reason).unwrap_or_default();
+    let reported = info.map_or(Reason::Unknown, |info| Reason::from_name(&info.reason));
     let known = STATUSES.iter().find(|(.., reason)| *reason == reported);
     let kind = known.map_or(Kind::Unspecified, |(kind, ..)| *kind);
     TunnelFailure {
@@ -56,7 +57,7 @@ mod tests {
                 reason: "why".into(),
                 cause: ErrorCause::NoSuchUser.into(),
             };
-            assert_eq!(failure_of(&failed(failure.clone(), "EXEC_BROKEN")), failure);
+            assert_eq!(failure_of(&failed(failure.clone(), Reason::ExecBroken)), failure);
         }
     }
 }

@@ -5,11 +5,11 @@ use std::time::Duration;
 use futures::stream::BoxStream;
 use prost::Message;
 use sandkeeper_control_leader::sessions::Relayed;
-use sandkeeper_proto::v1;
 use sandkeeper_proto::v1::exec_output::Output;
 use sandkeeper_proto::v1::open_tunnel::Kind;
+use sandkeeper_proto::{Reason, v1};
 use sandkeeper_statemachine::Phase;
-use tonic::{Code, Status};
+use tonic::Status;
 
 use super::tunnel::{Route, relay};
 use crate::services::Api;
@@ -91,20 +91,20 @@ impl Api {
                 "sandbox {} has restarted, so the rest of its earlier log is gone; request the log again",
                 sandbox.spec.name
             );
-            return Err(Problem::new(Code::FailedPrecondition, "LOG_REPLACED", text).status());
+            return Err(Problem::new(Reason::LogReplaced, text).status());
         }
         if sandbox.status.phase == Phase::Stopped {
             let text = format!(
                 "sandbox {} is STOPPED, and its log was empty, has expired, or is on an unreachable agent; start it with `sandkeeper start`",
                 sandbox.spec.name
             );
-            let problem = Problem::new(Code::FailedPrecondition, "NOT_RUNNING", text);
+            let problem = Problem::new(Reason::NotRunning, text);
             return Err(problem.with("phase", &Phase::Stopped.as_str()).status());
         }
         let Some(agent) = &sandbox.status.agent else {
             let text =
                 format!("sandbox {} has not been assigned to an agent yet, so it has no output", sandbox.id);
-            return Err(Problem::new(Code::FailedPrecondition, "NOT_ALLOCATED", text).status());
+            return Err(Problem::new(Reason::NotAllocated, text).status());
         };
         let (sandbox_id, stop) = (sandbox.id.to_string(), self.parts().stop.clone());
         let route = self.route(
@@ -134,6 +134,6 @@ impl Api {
             }
             Relayed::Output(_) | Relayed::Frame(..) => None,
         };
-        Ok(relay(tunnel, stop, "LOGS_FAILED", v1::StreamLogsResponse::default, response))
+        Ok(relay(tunnel, stop, Reason::LogsFailed, v1::StreamLogsResponse::default, response))
     }
 }

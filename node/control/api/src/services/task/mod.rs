@@ -24,18 +24,17 @@ use std::time::Duration;
 use failure::failed;
 use futures::StreamExt;
 use sandkeeper_control_leader::sessions::{Relayed, Tunnel};
-use sandkeeper_proto::v1;
 use sandkeeper_proto::v1::exec_input::Input;
 use sandkeeper_proto::v1::exec_output::Output;
 use sandkeeper_proto::v1::exec_task::Task;
 use sandkeeper_proto::v1::open_tunnel::Kind;
+use sandkeeper_proto::{Reason, v1};
 use sandkeeper_statemachine::{AgentId, Phase, Sandbox, State, check_not_warm};
 use tokio::time::error::Elapsed;
 use tokio::time::{Instant, timeout, timeout_at};
-use tonic::{Code, Status, Streaming};
-use tunnel::{AGENT_LOST, Route};
+use tonic::{Status, Streaming};
+use tunnel::Route;
 
-use self::running::EXEC_BROKEN;
 pub(super) use self::running::{RunningTask, TaskInput, TaskOutputs, broken};
 use super::Api;
 use super::call::{Call, DEFAULT_DEADLINE};
@@ -201,8 +200,7 @@ impl Api {
         // After a detour, the other node adds the variables.
         let direct =
             claimed::with_variables(&session::marked(task.clone()), &sandbox.spec, &self.parts().secrets);
-        let mut direct =
-            direct.map_err(|why| Problem::new(Code::FailedPrecondition, "CAN_NOT_START", why).status())?;
+        let mut direct = direct.map_err(|why| Problem::new(Reason::CanNotStart, why).status())?;
         if direct.task.as_ref().is_some_and(enters) && activity::is_redacted(state, agent, sandbox) {
             let redactor = self.parts().secrets.redactor(state, &sandbox.spec);
             direct.secrets = redactor.values().cloned().collect();
@@ -233,7 +231,7 @@ impl Api {
         };
         match self.unless_stopped(self.within_start(tunnel.up.recv(), Some(sandbox))).await {
             Ok(Ok(Some(Ok(first)))) => Ok((first, tunnel)),
-            Ok(Ok(Some(Err(failure)))) => Err(failed(session::explained(failure), EXEC_BROKEN)),
+            Ok(Ok(Some(Err(failure)))) => Err(failed(session::explained(failure), Reason::ExecBroken)),
             Ok(Ok(None)) => Err(broken("the agent closed the tunnel")),
             Ok(Err(_)) => Err(broken("the agent did not start the command in time")),
             Err(_) => Err(broken(SHUTTING_DOWN)),
@@ -292,7 +290,7 @@ fn agent_of_running(sandbox: &Sandbox, enters: bool) -> Result<&AgentId, Status>
             "sandbox {} is unreachable, because agent {agent} is lost; it may still be running",
             sandbox.spec.name
         );
-        let problem = Problem::new(Code::FailedPrecondition, AGENT_LOST, text);
+        let problem = Problem::new(Reason::AgentLost, text);
         return Err(problem.with("agent_id", agent).with("phase", &name).status());
     }
     let advice = match is {
@@ -318,5 +316,5 @@ fn agent_of_running(sandbox: &Sandbox, enters: bool) -> Result<&AgentId, Status>
         "sandbox {} is {name}, but this call requires a RUNNING sandbox: {advice}",
         sandbox.spec.name
     );
-    Err(Problem::new(Code::FailedPrecondition, "NOT_RUNNING", text).with("phase", &name).status())
+    Err(Problem::new(Reason::NotRunning, text).with("phase", &name).status())
 }

@@ -9,6 +9,7 @@ use async_stream::stream;
 use futures::StreamExt;
 use futures::stream::BoxStream;
 use sandkeeper_control_leader::sessions::{Relayed, Tunnel};
+use sandkeeper_proto::Reason;
 use sandkeeper_proto::v1::exec_output::Output;
 use sandkeeper_proto::v1::open_tunnel::Kind;
 use sandkeeper_proto::v1::run_task_request::Message;
@@ -22,7 +23,7 @@ use tonic::{Code, Request, Response, Status, Streaming};
 use tonic_types::{ErrorDetails, StatusExt};
 
 use super::failure::failed;
-use super::running::{EXEC_BROKEN, broken};
+use super::running::broken;
 use super::tunnel::Route;
 use super::{Opened, check_entry, session};
 use crate::access::audit::{self, Deferred};
@@ -110,7 +111,7 @@ impl Api {
                 sandbox.spec.name,
                 sandbox.status.phase_name()
             );
-            Problem::new(Code::NotFound, "TASK_NOT_FOUND", text).status()
+            Problem::new(Reason::TaskNotFound, text).status()
         })?;
         let request =
             v1::RunTaskRequest { message: Some(Message::Resume(resume.clone())), owner: owner.to_owned() };
@@ -151,16 +152,16 @@ impl Api {
             Ok(Some(Err(failure))) => failure,
             Ok(None) | Err(_) => return Err(unavailable("the agent did not attach the task")),
         };
-        let (code, reason) = match (failure.kind(), resumes) {
+        let reason = match (failure.kind(), resumes) {
             (TunnelFailureKind::Unspecified, _) => return Err(unavailable(&failure.reason)),
-            (TunnelFailureKind::NotSupported, false) => (Code::Unimplemented, "NOT_RESUMABLE"),
-            (_, false) => return Err(failed(failure, EXEC_BROKEN)),
-            (TunnelFailureKind::CanNotStart, true) => (Code::FailedPrecondition, "TASK_NOT_STARTED"),
-            (TunnelFailureKind::PermissionDenied, true) => (Code::PermissionDenied, "PERMISSION_DENIED"),
-            (TunnelFailureKind::Invalid, true) => (Code::FailedPrecondition, "INVALID_RESUME"),
-            (_, true) => (Code::NotFound, "TASK_NOT_FOUND"),
+            (TunnelFailureKind::NotSupported, false) => Reason::NotResumable,
+            (_, false) => return Err(failed(failure, Reason::ExecBroken)),
+            (TunnelFailureKind::CanNotStart, true) => Reason::TaskNotStarted,
+            (TunnelFailureKind::PermissionDenied, true) => Reason::PermissionDenied,
+            (TunnelFailureKind::Invalid, true) => Reason::InvalidResume,
+            (_, true) => Reason::TaskNotFound,
         };
-        Err(Problem::new(code, reason, failure.reason).status())
+        Err(Problem::new(reason, failure.reason).status())
     }
 
     /// Passes the caller's frames on in the background, and then what the end of its call means.
@@ -270,7 +271,7 @@ fn with_error(
     audit: &mut Deferred,
 ) -> v1::RunTaskResponse {
     if let Some(failure) = failure {
-        frame.error = Some(refusal(&failed(session::explained(failure), EXEC_BROKEN)));
+        frame.error = Some(refusal(&failed(session::explained(failure), Reason::ExecBroken)));
     }
     if frame.sequence == 1 {
         let status = frame.error.as_ref().map(|error| {

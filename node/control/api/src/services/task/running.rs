@@ -6,12 +6,12 @@ use futures::stream::BoxStream;
 use futures::{StreamExt, stream};
 use prost::Message as _;
 use sandkeeper_control_leader::sessions::{Relayed, Tunnel};
-use sandkeeper_proto::v1;
 use sandkeeper_proto::v1::exec_input::Input;
 use sandkeeper_proto::v1::exec_output::Output;
+use sandkeeper_proto::{Reason, v1};
 use tokio::sync::{Semaphore, mpsc};
 use tokio_util::sync::CancellationToken;
-use tonic::{Code, Status, Streaming};
+use tonic::{Status, Streaming};
 
 use crate::services::oversized;
 use crate::services::status::Problem;
@@ -26,12 +26,9 @@ const MAX_RESULT_BYTES: usize = 3 * 1024 * 1024;
 /// The most list entries that are merged. An empty entry takes two bytes on the wire, but over a hundred in memory.
 const MAX_RESULT_ENTRIES: usize = 10_000;
 
-/// The reason of a task whose tunnel broke.
-pub(super) const EXEC_BROKEN: &str = "EXEC_BROKEN";
-
 /// The error for a task that may have started. UNAVAILABLE would invite a retry.
 pub(in crate::services) fn broken(why: &str) -> Status {
-    Problem::new(Code::Aborted, EXEC_BROKEN, why).status()
+    Problem::new(Reason::ExecBroken, why).status()
 }
 
 /// What a task sends after `started`. It ends with `Exited` or with one error, and dropping it stops the task.
@@ -76,7 +73,7 @@ impl RunningTask {
             }
             Some(output)
         };
-        let relayed = relay(tunnel, stop, EXEC_BROKEN, || Output::StdinTaken(0), output_of);
+        let relayed = relay(tunnel, stop, Reason::ExecBroken, || Output::StdinTaken(0), output_of);
         let outputs = stream::unfold(Some((relayed, Arc::clone(&input.rejection))), |open| async move {
             let (mut relayed, rejection) = open?;
             let next = relayed.next().await;
@@ -180,6 +177,7 @@ fn permits_for(bytes: usize) -> usize {
 mod tests {
     use super::*;
     use crate::services::task::tunnel::tests::tunnel;
+    use tonic::Code;
 
     /// Finishes a task whose agent sends `outputs`, and then closes the tunnel.
     async fn finished(outputs: Vec<Output>) -> Result<v1::TaskResult, Status> {

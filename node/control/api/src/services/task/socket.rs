@@ -6,11 +6,11 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use sandkeeper_control_consensus::replica::View;
-use sandkeeper_proto::v1;
 use sandkeeper_proto::v1::socket_task::Operation;
+use sandkeeper_proto::{Reason, v1};
 use sandkeeper_statemachine::{NetworkMode, Sandbox, State};
 use tokio::time::Instant;
-use tonic::{Code, Status};
+use tonic::Status;
 
 use crate::services::Api;
 use crate::services::status::Problem;
@@ -24,7 +24,7 @@ pub(super) fn check(task: &v1::SocketTask, state: &State, sandbox: &Sandbox) -> 
     if state.cluster_version() < SOCKETS_SINCE {
         let text =
             format!("this kind of forwarding needs cluster version {SOCKETS_SINCE}; upgrade the cluster");
-        return Err(Problem::new(Code::FailedPrecondition, "NOT_SUPPORTED", text).status());
+        return Err(Problem::new(Reason::NotSupported, text).status());
     }
     if task.is_reverse() && !state.allows_reverse_forwarding(sandbox) {
         return Err(denied(sandbox));
@@ -45,7 +45,7 @@ pub(super) fn check(task: &v1::SocketTask, state: &State, sandbox: &Sandbox) -> 
          with (--port), or give it a network of its own",
         sandbox.spec.name
     );
-    Err(Problem::new(Code::PermissionDenied, "DENIED_IN_SANDBOX", text).status())
+    Err(Problem::new(Reason::DeniedInSandbox, text).status())
 }
 
 fn denied(sandbox: &Sandbox) -> Status {
@@ -54,7 +54,7 @@ fn denied(sandbox: &Sandbox) -> Status {
          egress policy of namespace {}, with --allow-reverse-forwarding",
         sandbox.spec.name.namespace
     );
-    Problem::new(Code::PermissionDenied, "REVERSE_FORWARDING_DENIED", text).status()
+    Problem::new(Reason::ReverseForwardingDenied, text).status()
 }
 
 impl Api {

@@ -7,12 +7,12 @@ use futures::stream::BoxStream;
 use futures::{StreamExt, stream};
 use sandkeeper_async::Backoff;
 use sandkeeper_control_leader::sessions::{FromAgent, NotOpened, Relayed, Tunnel};
+use sandkeeper_proto::Reason;
 use sandkeeper_proto::v1::open_tunnel;
 use sandkeeper_statemachine::{AgentId, AgentStatus, Label, SandboxId, State};
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
-use tonic::{Code, Status};
-use tonic_types::StatusExt;
+use tonic::Status;
 
 use super::detour::{Detour, too_many_tunnels};
 use super::failure::failed;
@@ -20,11 +20,6 @@ use crate::services::Api;
 use crate::services::call::{Call, DEFAULT_DEADLINE};
 use crate::services::status::{Problem, shutting_down, unavailable};
 
-/// The reason when this node has no session with the agent.
-pub const AGENT_NOT_CONNECTED: &str = "AGENT_NOT_CONNECTED";
-/// The reason when the leader has declared the agent lost.
-pub(super) const AGENT_LOST: &str = "AGENT_LOST";
-/// A wait ends this long before the deadline, so that the caller learns what it has waited for.
 pub(super) const RESPONSE_MARGIN: Duration = Duration::from_millis(500);
 /// The pauses between attempts to reach an agent that is away.
 const FIRST_PAUSE: Duration = Duration::from_millis(50);
@@ -48,9 +43,10 @@ impl Api {
         attempt: impl Fn() -> BoxFuture<'a, Result<T, Status>>,
     ) -> Result<T, Status> {
         let is_away = |status: &Status| {
-            status
-                .get_details_error_info()
-                .is_some_and(|info| [AGENT_NOT_CONNECTED, AGENT_LOST].contains(&&*info.reason))
+            matches!(
+                sandkeeper_proto::status::reason_of(status),
+                Reason::AgentNotConnected | Reason::AgentLost
+            )
         };
         let mut backoff = Backoff::new(FIRST_PAUSE, LONGEST_PAUSE);
         loop {
@@ -111,12 +107,12 @@ impl Api {
             return unavailable(why);
         }
         let (reason, what) = match state.agent(agent).map(|agent| agent.status) {
-            None => ("AGENT_REMOVED", "was removed"),
-            Some(AgentStatus::Lost) => (AGENT_LOST, "is lost"),
-            Some(AgentStatus::Ready) => (AGENT_NOT_CONNECTED, "is not connected"),
+            None => (Reason::AgentRemoved, "was removed"),
+            Some(AgentStatus::Lost) => (Reason::AgentLost, "is lost"),
+            Some(AgentStatus::Ready) => (Reason::AgentNotConnected, "is not connected"),
         };
         let text = format!("agent {agent} {what}, so {missed} is unreachable");
-        Problem::new(Code::FailedPrecondition, reason, text).with("agent_id", agent).status()
+        Problem::new(reason, text).with("agent_id", agent).status()
     }
 }
 
@@ -128,7 +124,7 @@ const SILENCE: Duration = Duration::from_secs(20);
 pub(in crate::services) fn relay<T: Send + 'static>(
     tunnel: Tunnel,
     stop: CancellationToken,
-    broken: &'static str,
+    broken: Reason,
     nothing: impl Fn() -> T + Clone + Send + 'static,
     answer: impl Fn(Relayed) -> Option<T> + Clone + Send + 'static,
 ) -> BoxStream<'static, Result<T, Status>> {
@@ -143,7 +139,7 @@ pub(in crate::services) fn relay<T: Send + 'static>(
                     () = stop.cancelled() => return Some((Err(shutting_down()), None)),
                     () = tunnel.end.cancelled() => {
                         let text = "cannot read the request stream";
-                        return Some((Err(Problem::new(Code::Aborted, broken, text).status()), None));
+                        return Some((Err(Problem::new(broken, text).status()), None));
                     }
                     received = tunnel.up.recv() => received,
                     () = sleep(SILENCE) => return Some((Ok(nothing()), Some((tunnel, stop)))),
@@ -167,6 +163,7 @@ pub(in crate::services) mod tests {
     use sandkeeper_proto::v1;
     use sandkeeper_proto::v1::exec_output::Output;
     use tokio::sync::mpsc;
+    use tonic::Code;
 
     use super::*;
 
@@ -184,7 +181,7 @@ pub(in crate::services) mod tests {
     #[tokio::test]
     async fn output_is_relayed_and_a_failure_ends_the_stream() {
         let (tunnel, sender, down) = tunnel();
-        let mut answers = relay(tunnel, CancellationToken::new(), "LOGS_FAILED", Vec::new, bytes);
+        let mut answers = relay(tunnel, CancellationToken::new(), Reason::LogsFailed, Vec::new, bytes);
         sender.send(Ok(Relayed::Output(Output::StdinTaken(3)))).await.unwrap();
         sender.send(Ok(Relayed::Output(Output::Stdout("hello".into())))).await.unwrap();
         assert_eq!(answers.next().await.unwrap().unwrap(), b"hello");
@@ -199,7 +196,7 @@ pub(in crate::services) mod tests {
     #[tokio::test(start_paused = true)]
     async fn an_idle_stream_sends_keepalives() {
         let (tunnel, sender, _down) = tunnel();
-        let mut answers = relay(tunnel, CancellationToken::new(), "LOGS_FAILED", Vec::new, bytes);
+        let mut answers = relay(tunnel, CancellationToken::new(), Reason::LogsFailed, Vec::new, bytes);
         for _ in 0..3 {
             assert_eq!(answers.next().await.unwrap().unwrap(), b"");
         }
@@ -211,7 +208,7 @@ pub(in crate::services) mod tests {
     async fn a_stopping_node_reports_it() {
         let (tunnel, _sender, _down) = tunnel();
         let stop = CancellationToken::new();
-        let mut answers = relay(tunnel, stop.clone(), "LOGS_FAILED", Vec::new, bytes);
+        let mut answers = relay(tunnel, stop.clone(), Reason::LogsFailed, Vec::new, bytes);
         stop.cancel();
         assert_eq!(answers.next().await.unwrap().unwrap_err().code(), Code::Unavailable);
     }

@@ -3,12 +3,12 @@
 use std::time::Duration;
 
 use sandkeeper_control_consensus::replica::View;
-use sandkeeper_proto::v1;
+use sandkeeper_proto::{Reason, v1};
 use sandkeeper_statemachine::{
     AgentId, AgentStatus, Command, Outcome, Rejection, Request, State, Volume, VolumeCommand, VolumeName,
 };
 use tokio::time::Instant;
-use tonic::{Code, Status};
+use tonic::Status;
 
 use super::activity::describe_transfer;
 use super::dry_run::to_checkpoint;
@@ -78,8 +78,8 @@ impl Api {
         deadline: Instant,
     ) -> Result<(), Status> {
         let (parts, name) = (self.parts(), &requested.name);
-        let failed = |code, reason, why: String| {
-            let problem = Problem::new(code, reason, format!("volume {name} is not checkpointed: {why}"));
+        let failed = |reason, why: String| {
+            let problem = Problem::new(reason, format!("volume {name} is not checkpointed: {why}"));
             Err(problem.with("volume", name).with("agent_id", agent).status())
         };
         let mut stall = Stall { furthest: 0, since: Instant::now() };
@@ -96,11 +96,11 @@ impl Api {
                          --volume {}`",
                         name.short()
                     );
-                    return failed(Code::FailedPrecondition, "PIN_BROKEN", why);
+                    return failed(Reason::PinBroken, why);
                 }
                 Some(Ended::AgentLost) => {
                     let why = format!("its agent {agent} is lost; try again when the agent has reconnected");
-                    return failed(Code::FailedPrecondition, "AGENT_LOST", why);
+                    return failed(Reason::AgentLost, why);
                 }
                 None => {}
             }
@@ -109,13 +109,13 @@ impl Api {
                 transfer.as_ref().map_or_else(|| "no transfer is reported".to_owned(), describe_transfer);
             if stall.observe(transfer.as_ref(), now) >= FAILING_FOR {
                 let why = format!("on agent {agent}, {status}; check the volume store and try again");
-                return failed(Code::FailedPrecondition, "CHECKPOINT_FAILED", why);
+                return failed(Reason::CheckpointFailed, why);
             }
             if now >= deadline {
                 let why = format!(
                     "the deadline has passed, and on agent {agent}, {status}; try again with a longer one"
                 );
-                return failed(Code::DeadlineExceeded, "CHECKPOINT_PENDING", why);
+                return failed(Reason::CheckpointPending, why);
             }
         }
     }

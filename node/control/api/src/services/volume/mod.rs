@@ -5,11 +5,11 @@ pub(super) mod checkpoint;
 pub(super) mod dry_run;
 pub(super) mod verify;
 
-use sandkeeper_proto::v1;
 use sandkeeper_proto::v1::volume_service_server::VolumeService;
+use sandkeeper_proto::{Reason, v1};
 use sandkeeper_statemachine::{Outcome, Rejection, Request as CoreRequest, Volume};
 use tokio::time::Instant;
-use tonic::{Code, Request, Response, Status};
+use tonic::{Request, Response, Status};
 use verify::ResultStream;
 
 use super::Api;
@@ -27,7 +27,7 @@ impl Api {
             Outcome::Volume(volume) => self.current_volume(&volume, deadline).await,
             Outcome::Done => {
                 let text = "the request was already applied, and its volume has since been deleted";
-                Err(Problem::new(Code::NotFound, "VOLUME_NOT_FOUND", text).status())
+                Err(Problem::new(Reason::VolumeNotFound, text).status())
             }
             _ => Err(fault("unexpected outcome for a volume command")),
         }

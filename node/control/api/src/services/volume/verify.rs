@@ -8,6 +8,7 @@ use futures::{FutureExt, StreamExt};
 use parking_lot::Mutex;
 use sandkeeper_control_leader::volume_store::{Failure, Finding, Inspector, inherited_blobs, is_search_due};
 use sandkeeper_control_leader::wire::stored;
+use sandkeeper_proto::Reason;
 use sandkeeper_proto::v1::{self, CheckpointHealth};
 use sandkeeper_statemachine::{
     Actor, BlobDigest, ImageName, Label, REPAIRS_SINCE, Reference, Rejection, State, Volume, VolumeCommand,
@@ -15,7 +16,7 @@ use sandkeeper_statemachine::{
 use sandkeeper_store::{Progress, is_stored_by};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, interval, sleep, timeout_at};
-use tonic::{Code, Status};
+use tonic::Status;
 use uuid::Uuid;
 
 use crate::services::Api;
@@ -56,12 +57,7 @@ pub(in crate::services) fn inherited(state: &State) -> impl Iterator<Item = Refe
 }
 
 fn store_problem(error: &Failure) -> Status {
-    Problem::new(
-        Code::FailedPrecondition,
-        "STORE_CHECK_FAILED",
-        format!("cannot check the volume store: {error}"),
-    )
-    .status()
+    Problem::new(Reason::StoreCheckFailed, format!("cannot check the volume store: {error}")).status()
 }
 
 /// Fails unless the cluster has a store and, if the call `records` anything, the version for that.
@@ -134,7 +130,7 @@ impl Api {
         let permit = self.inner.store_readers.clone().try_acquire_owned().map_err(|_| {
             let text =
                 format!("this node already runs {MAX_CALLS} checks of the volume store; wait for one to end");
-            Problem::new(Code::ResourceExhausted, "TOO_MANY_STORE_CHECKS", text).status()
+            Problem::new(Reason::TooManyStoreChecks, text).status()
         })?;
         let (api, (sender, mut receiver)) = (self.clone(), mpsc::channel(1));
         self.inner.tasks.spawn(async move {
@@ -336,9 +332,7 @@ impl Api {
         let repaired = timeout_at(deadline, self.until_repaired(volume.id, &mut Instant::now())).await;
         repaired.unwrap_or_else(|_| Err("its repair has not finished yet".to_owned())).map_err(|why| {
             let text = format!("the checkpoint of volume {} is damaged: {reason}; {why}", volume.name);
-            Problem::new(Code::FailedPrecondition, "CHECKPOINT_DAMAGED", text)
-                .with("volume", &volume.name)
-                .status()
+            Problem::new(Reason::CheckpointDamaged, text).with("volume", &volume.name).status()
         })
     }
 }

@@ -6,7 +6,7 @@ mod headers;
 use std::collections::BTreeMap;
 
 use axum::http::StatusCode;
-use sandkeeper_client::v1;
+use sandkeeper_client::{Reason, v1};
 use sandkeeper_egress_rules::{HeaderRule, RuleSet};
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -48,18 +48,22 @@ pub(super) struct Wanted {
 
 impl NetworkOptions {
     /// The labels for the options of the sandbox's previews.
-    pub(super) fn labels(&self, config: &Config) -> Result<BTreeMap<String, String>, ApiError> {
+    pub(super) fn labels(
+        &self,
+        config: &Config,
+        rules: &v1::SandboxRules,
+    ) -> Result<BTreeMap<String, String>, ApiError> {
         let mut labels = BTreeMap::new();
         if let Some(host) = &self.mask_request_host {
             check_preview_host(host).map_err(|why| ApiError::invalid("network.maskRequestHost", why))?;
             labels.insert(PREVIEW_HOST_LABEL.to_owned(), host.clone());
         }
-        if self.allow_public_traffic != Some(true) {
+        if !self.allow_public_traffic.unwrap_or(rules.public_traffic()) {
             return Ok(labels);
         }
-        if !config.allow_public_traffic {
-            let advice = "start the gateway with --allow-public-traffic, send the traffic access token, or list ports in \
-                          the template's label sandkeeper/public-ports";
+        if !config.allow_public_traffic && !rules.public_traffic() {
+            let advice = "start the gateway with --allow-public-traffic, run `sandkeeper quota set --public-traffic`, \
+                          send the traffic access token, or list ports in the template's label sandkeeper/public-ports";
             return Err(unsupported::option("allowPublicTraffic", advice));
         }
         labels.insert(PUBLIC_TRAFFIC_LABEL.to_owned(), "true".to_owned());
@@ -149,9 +153,7 @@ pub(super) async fn replace(caller: &Caller, id: &str, rules: &RuleSet) -> Resul
     match caller.client.update(rules.update(by_id(id))).await {
         Ok(_) => Ok(()),
         // The SDKs take a 404 to mean that the sandbox is gone.
-        Err(error) if error.reason() == Some("SECRET_NOT_FOUND") => {
-            Err(ApiError::invalid("network.rules", error))
-        }
+        Err(error) if error.is(Reason::SecretNotFound) => Err(ApiError::invalid("network.rules", error)),
         Err(error) => Err(sandbox::in_e2b_terms(error)),
     }
 }
@@ -176,9 +178,7 @@ pub(super) async fn update(
 }
 
 /// The network options that a sandbox has, including those from its template.
-pub(super) fn describe(config: &Config, sandbox: &v1::Sandbox) -> Value {
-    let is_public = config.allow_public_traffic
-        && sandbox.labels.get(PUBLIC_TRAFFIC_LABEL).is_some_and(|value| value == "true");
+pub(super) fn describe(sandbox: &v1::Sandbox, is_public: bool) -> Value {
     let mut network = json!({ "allowPublicTraffic": is_public });
     if let Some(host) = sandbox.labels.get(PREVIEW_HOST_LABEL) {
         network["maskRequestHost"] = json!(host);

@@ -4,15 +4,15 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use axum::http::StatusCode;
-use sandkeeper_client::v1;
 use sandkeeper_client::v1::probe::Check;
+use sandkeeper_client::{Reason, v1};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use uuid::Uuid;
 
 use super::dockerfile::{Defaults, Dockerfile, Layout, Step};
-use super::files;
 use super::order::Order;
+use super::{defaults, files};
 use crate::auth::Caller;
 use crate::builtin::provision::{self, HELPER, with_workload};
 use crate::e2b::api::catalog::{self, BUILD_LABEL, TAGS_LABEL};
@@ -115,9 +115,14 @@ pub(super) async fn start(
     let commands = Commands::new(&definition, &base);
     let secrets = definition.from_image_registry.map(|registry| registry.secrets(&base.image)).transpose()?;
 
-    let settings = match Box::pin(previous(&caller, &order)).await? {
-        Some(previous) => provision::with_nesting_of(&base, previous),
-        None => base,
+    // A rebuild keeps the settings and the pool that an operator may have changed since.
+    let mut warm_min = None;
+    let settings = if let Some(previous) = Box::pin(previous(&caller, &order)).await? {
+        provision::with_nesting_of(&base, previous)
+    } else {
+        let rules = Box::pin(caller.client.sandbox_rules(caller.namespace())).await?;
+        warm_min = rules.templates.as_ref().and_then(|defaults| defaults.warm_min);
+        defaults::applied(base, rules)
     };
     let mut spec = with_workload(settings, provision::spec());
     if let Some(commands) = commands {
@@ -140,6 +145,7 @@ pub(super) async fn start(
         secrets,
         templates,
         template_spec: Some(spec),
+        warm_min,
         labels,
         ..Default::default()
     };
@@ -237,7 +243,9 @@ async fn submit(caller: &Caller, mut request: v1::StartBuildRequest) -> Result<(
         resources,
         ..Default::default()
     });
-    if catalog::unless("NO_CAPACITY", Box::pin(caller.client.start_build(request.clone())).await)?.is_none() {
+    if catalog::unless(Reason::NoCapacity, Box::pin(caller.client.start_build(request.clone())).await)?
+        .is_none()
+    {
         request.sandbox = Some(v1::CreateSandboxRequest { resources, ..Default::default() });
         Box::pin(caller.client.start_build(request)).await?;
     }

@@ -4,6 +4,7 @@
 //! build needs no gateway once it has started.
 
 mod build;
+mod defaults;
 mod dockerfile;
 mod files;
 mod list;

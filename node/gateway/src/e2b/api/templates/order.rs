@@ -5,7 +5,7 @@ use std::num::NonZeroU32;
 
 use axum::extract::State;
 use axum::http::StatusCode;
-use sandkeeper_client::{Ceilings, v1};
+use sandkeeper_client::{Ceilings, Reason, v1};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use uuid::Uuid;
@@ -72,7 +72,7 @@ impl Order {
         let Some((_, blob)) = files::keep(caller, vec![alias(build_id)]).await?.pop_first() else {
             let message =
                 format!("build {build_id} does not exist, or has expired; build the template again");
-            return Err(ApiError::new(StatusCode::NOT_FOUND, "BUILD_NOT_FOUND", message));
+            return Err(ApiError::new(Reason::BuildNotFound, message));
         };
         parse_json(&catalog::read_record(caller, blob.digest).await?)
     }

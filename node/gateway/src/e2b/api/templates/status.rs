@@ -1,7 +1,7 @@
 //! The status and the log of a build.
 
 use sandkeeper_client::v1::{self, BuildLogKind, BuildStatus};
-use sandkeeper_client::{ClientError, Code};
+use sandkeeper_client::{ClientError, Code, Reason};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use uuid::Uuid;
@@ -74,7 +74,7 @@ pub(super) async fn get(
         offset: position.logs_offset.saturating_sub(1),
         wait: false,
     };
-    let log = catalog::unless("BUILD_NOT_FOUND", read(&caller, request).await)?.unwrap_or_default();
+    let log = catalog::unless(Reason::BuildNotFound, read(&caller, request).await)?.unwrap_or_default();
     if log.build.is_none() {
         Order::read(&caller, build_id).await?;
     }

@@ -2,7 +2,7 @@
 
 use axum::extract::State;
 use axum::http::StatusCode;
-use sandkeeper_client::{ClientError, Code, v1};
+use sandkeeper_client::{ClientError, Code, Reason, v1};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
@@ -115,7 +115,7 @@ pub(super) async fn delete_all(
     }
     if tags.is_empty() {
         let message = format!("there is no snapshot or template {id:?}");
-        return Err(ApiError::new(StatusCode::NOT_FOUND, "SNAPSHOT_NOT_FOUND", message));
+        return Err(ApiError::new(Reason::SnapshotNotFound, message));
     }
     to_completion(&gateway, remove(caller, tags)).await
 }
@@ -130,7 +130,7 @@ async fn remove(caller: Caller, tags: Vec<Tagged>) -> Result<StatusCode, ApiErro
     for tagged in tags {
         let target = catalog::template_ref(&caller, &tagged.template.name);
         let request = v1::DeleteTemplateRequest { r#ref: Some(target), ..Default::default() };
-        catalog::unless("TEMPLATE_NOT_FOUND", caller.client.delete_template(request).await)?;
+        catalog::unless(Reason::TemplateNotFound, caller.client.delete_template(request).await)?;
     }
     Ok(StatusCode::NO_CONTENT)
 }

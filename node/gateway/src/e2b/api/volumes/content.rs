@@ -13,7 +13,7 @@ use axum::response::Response;
 use http_body_util::BodyExt;
 use jiff::Timestamp;
 use sandkeeper_client::v1::{self, FileType};
-use sandkeeper_client::{Client, ClientError, ExecEvent, ExecTask};
+use sandkeeper_client::{Client, ClientError, ExecEvent, ExecTask, Reason};
 use sandkeeper_transport::shares::Claim;
 use serde::{Deserialize, Serialize};
 
@@ -131,7 +131,7 @@ impl Target {
         let stat = || self.client.stat_file(v1::StatFileRequest { file: self.file(), follow_links: false });
         // The holder may have become idle since it was found.
         match Box::pin(wake::retrying(&self.client, &self.mounted.sandbox_id, stat)).await {
-            Err(error) if error.reason() == Some("NOT_FOUND_IN_SANDBOX") => Ok(None),
+            Err(error) if error.is(Reason::NotFoundInSandbox) => Ok(None),
             found => Ok(found.map_err(failed)?.file),
         }
     }
@@ -209,12 +209,10 @@ impl Target {
 
 /// Keeps the SDKs from mistaking a lost holder for a missing file.
 fn failed(error: ClientError) -> ApiError {
-    match error.reason() {
-        Some("SANDBOX_NOT_FOUND" | "NOT_RUNNING") => ApiError::new(
-            StatusCode::SERVICE_UNAVAILABLE,
-            "UNAVAILABLE",
-            "the volume was unmounted; try again",
-        ),
+    match error.known_reason() {
+        Reason::SandboxNotFound | Reason::NotRunning => {
+            ApiError::new(Reason::Unavailable, "the volume was unmounted; try again")
+        }
         _ => error.into(),
     }
 }
@@ -247,7 +245,7 @@ pub(super) async fn list(target: Target) -> Result<Json<Vec<Entry>>, ApiError> {
     let listed = target.client.list_files(request).await.map_err(failed)?;
     if listed.truncated {
         let message = format!("the list has more than {} entries; list a smaller depth", listed.files.len());
-        return Err(ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, "TOO_MANY_ENTRIES", message));
+        return Err(ApiError::new(Reason::TooManyEntries, message));
     }
     listed.files.into_iter().map(|file| target.entry(Some(file))).collect::<Result<_, _>>().map(Json)
 }

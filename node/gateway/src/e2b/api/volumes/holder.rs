@@ -8,7 +8,7 @@ use std::time::Duration;
 use axum::http::StatusCode;
 use sandkeeper_client::v1::create_sandbox_request::Expiry;
 use sandkeeper_client::v1::{self, Phase};
-use sandkeeper_client::{Client, ClientError};
+use sandkeeper_client::{Client, ClientError, Reason};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::id;
@@ -41,7 +41,7 @@ pub(in crate::e2b::api) async fn evicting<T, F: Future<Output = Result<T, Client
 ) -> Result<T, ClientError> {
     for _ in 1..ATTEMPTS {
         let error = match call().await {
-            Err(error) if error.reason() == Some("VOLUME_IN_USE") => error,
+            Err(error) if error.is(Reason::VolumeInUse) => error,
             result => return result,
         };
         let Some(id) = error.refusal().and_then(|refusal| refusal.details.get("holder_id")) else {
@@ -68,7 +68,7 @@ pub(super) async fn mount(gateway: &Gateway, client: &Client, id: &str) -> Resul
         match holder.phase() {
             _ if holder.idle_timed_out => {
                 if let Err(error) = wake(client, &volume.holder_id).await
-                    && error.reason() != Some("SANDBOX_NOT_FOUND")
+                    && !error.is(Reason::SandboxNotFound)
                 {
                     return Err(error.into());
                 }
@@ -102,7 +102,7 @@ fn is_helper(sandbox: &v1::Sandbox) -> bool {
 
 async fn read(client: &Client, id: &str) -> Result<Option<v1::Sandbox>, ClientError> {
     match client.get(by_id(id), v1::ReadOptions::default()).await {
-        Err(error) if error.reason() == Some("SANDBOX_NOT_FOUND") => Ok(None),
+        Err(error) if error.is(Reason::SandboxNotFound) => Ok(None),
         found => Ok(found?.sandbox),
     }
 }
@@ -111,7 +111,7 @@ async fn read(client: &Client, id: &str) -> Result<Option<v1::Sandbox>, ClientEr
 async fn remove(client: &Client, id: &str) -> Result<(), ClientError> {
     if read(client, id).await?.is_some_and(|holder| holder.phase() != Phase::Terminating)
         && let Err(error) = sandbox::terminate(client, by_id(id)).await
-        && error.reason() != Some("SANDBOX_NOT_FOUND")
+        && !error.is(Reason::SandboxNotFound)
     {
         return Err(error);
     }
@@ -130,9 +130,9 @@ async fn start_helper(gateway: &Gateway, client: &Client, volume: &v1::Volume) -
         ..Default::default()
     };
     let Err(error) = client.with_deadline(START_DEADLINE).create(request).await else { return Ok(()) };
-    let problem = match error.reason() {
-        Some("NAME_TAKEN" | "VOLUME_IN_USE" | "TERMINATED") => return Ok(()),
-        Some("TEMPLATE_NOT_FOUND") => {
+    let problem = match error.known_reason() {
+        Reason::NameTaken | Reason::VolumeInUse | Reason::Terminated => return Ok(()),
+        Reason::TemplateNotFound => {
             sandbox::conflict("there is no such template; run `sandkeeper template install base`")
         }
         _ => error.into(),

@@ -1,7 +1,6 @@
 //! A volume's id in E2B's API.
 
-use axum::http::StatusCode;
-use sandkeeper_client::{Client, Code, v1};
+use sandkeeper_client::{Client, Code, Reason, v1};
 
 use crate::error::ApiError;
 
@@ -24,10 +23,6 @@ pub(super) async fn find(client: &Client, namespace: &str, id: &str) -> Result<v
         Err(error) if !matches!(error.code(), Some(Code::NotFound | Code::InvalidArgument)) => {
             Err(error.into())
         }
-        _ => Err(ApiError::new(
-            StatusCode::NOT_FOUND,
-            "VOLUME_NOT_FOUND",
-            format!("volume {id} was not found"),
-        )),
+        _ => Err(ApiError::new(Reason::VolumeNotFound, format!("volume {id} was not found"))),
     }
 }

@@ -2,6 +2,7 @@
 
 use axum::extract::State;
 use axum::http::StatusCode;
+use sandkeeper_client::Reason;
 use sandkeeper_client::v1::{self, Role};
 use serde::{Deserialize, Serialize};
 
@@ -57,7 +58,7 @@ pub(super) async fn get(
 ) -> Result<Json<Volume>, ApiError> {
     if !matches!(caller.identity.role(), Role::Admin | Role::Operator | Role::User) {
         let message = "the token's role does not allow it to access the files of a volume";
-        return Err(ApiError::new(StatusCode::FORBIDDEN, "PERMISSION_DENIED", message));
+        return Err(ApiError::new(Reason::PermissionDenied, message));
     }
     let volume = id::find(&caller.client, caller.namespace(), &id).await?;
     Ok(Json(Volume::of(&gateway, &volume).with_token(&gateway, &caller)))

@@ -1,12 +1,13 @@
 //! The calls that describe, list, create, move and remove files.
 
 use axum::http::StatusCode;
-use sandkeeper_client::v1;
+use sandkeeper_client::{Reason, v1};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::entry::Entry;
 use super::target::{call, directory, file, from_home, required};
+use super::words::Operation;
 use crate::e2b::envd::access::SandboxAccess;
 use crate::e2b::envd::connect::{EnvdError, Unary};
 use crate::error::ApiError;
@@ -55,8 +56,9 @@ pub(super) async fn stat(
     access: SandboxAccess,
     Unary(request): Unary<PathRequest>,
 ) -> Result<Json<EntryResponse>, EnvdError> {
-    let request = v1::StatFileRequest { file: Some(file(&access, &request.path)), follow_links: false };
-    match call(&access, || access.client.stat_file(request.clone())).await {
+    let stat = v1::StatFileRequest { file: Some(file(&access, &request.path)), follow_links: false };
+    let found = call(&access, || access.client.stat_file(stat.clone())).await;
+    match found.map_err(|error| Operation::Stat.reword(&request.path, error)) {
         Ok(found) => Ok(described(found.file)),
         Err(error) if is_missing(&error) => Err(ApiError::not_found(error.0.message).into()),
         Err(error) => Err(error),
@@ -67,9 +69,9 @@ pub(super) async fn list(
     access: SandboxAccess,
     Unary(request): Unary<ListRequest>,
 ) -> Result<Json<ListResponse>, EnvdError> {
-    let request =
-        v1::ListFilesRequest { file: Some(directory(&access, &request.path)), depth: request.depth };
-    let listed = call(&access, || access.client.list_files(request.clone())).await?;
+    let list = v1::ListFilesRequest { file: Some(directory(&access, &request.path)), depth: request.depth };
+    let listed = call(&access, || access.client.list_files(list.clone())).await;
+    let listed = listed.map_err(|error| Operation::List.reword(&request.path, error))?;
     if listed.truncated {
         let problem =
             format!("has more than {} entries; use a smaller depth or a subdirectory", listed.files.len());
@@ -90,13 +92,22 @@ pub(super) async fn make_directory(
     // With `parents`, FileService would accept an existing directory.
     match call(&access, || make(false)).await {
         Ok(made) => Ok(described(made.file)),
-        Err(error) if is_missing(&error) => Ok(described(call(&access, || make(true)).await?.file)),
-        Err(error) if error.0.reason == "EXISTS_IN_SANDBOX" => {
+        Err(error) if is_missing(&error) => {
+            let made = call(&access, || make(true)).await;
+            Ok(described(made.map_err(|error| Operation::MakeDirectory.reword(&request.path, error))?.file))
+        }
+        Err(error) if error.0.reason == Reason::ExistsInSandbox => {
             // The SDKs treat this error as success, so any other file in the way must give a different one.
             let stat =
                 v1::StatFileRequest { file: Some(directory(&access, &request.path)), follow_links: true };
-            call(&access, || access.client.stat_file(stat.clone())).await?;
-            Err(error)
+            let (words, EnvdError(error)) = match call(&access, || access.client.stat_file(stat.clone()))
+                .await
+            {
+                Ok(_) => ("directory already exists", error),
+                Err(other) if is_missing(&other) => ("path already exists but it is not a directory", other),
+                Err(other) => return Err(other),
+            };
+            Err(EnvdError(error.prefixed(format_args!("{words}: {}", request.path))))
         }
         Err(error) => Err(error),
     }
@@ -106,12 +117,13 @@ pub(super) async fn rename(
     access: SandboxAccess,
     Unary(request): Unary<MoveRequest>,
 ) -> Result<Json<EntryResponse>, EnvdError> {
-    let request = v1::MoveFileRequest {
+    let rename = v1::MoveFileRequest {
         file: Some(file(&access, required("source", &request.source)?)),
         destination: from_home(required("destination", &request.destination)?),
         parents: true,
     };
-    Ok(described(call(&access, || access.client.move_file(request.clone())).await?.file))
+    let moved = call(&access, || access.client.move_file(rename.clone())).await;
+    Ok(described(moved.map_err(|error| Operation::Move.reword(&request.source, error))?.file))
 }
 
 /// Removes recursively. A missing path is not an error.

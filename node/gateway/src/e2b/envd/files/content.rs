@@ -8,6 +8,7 @@ use axum::http::header::{ACCEPT_RANGES, CONTENT_TYPE};
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, Method};
 use axum::response::{IntoResponse, Response};
+use futures::TryFutureExt as _;
 use sandkeeper_client::v1;
 use serde::Deserialize;
 use serde_json::json;
@@ -16,6 +17,7 @@ use super::entry::METADATA_PREFIX;
 use super::multipart;
 use super::signature::SignedUrl;
 use super::target::{call, file, required, with_envd_status};
+use super::words::Operation;
 use super::writer::{Writer, Written};
 use crate::admission::{Admission, Transfer};
 use crate::e2b::envd::access::SandboxAccess;
@@ -117,22 +119,25 @@ pub(super) async fn read(
     headers: HeaderMap,
 ) -> Result<Response, FilesError> {
     let target = Some(file(&access, required("path", &path)?));
+    let client = &access.client;
     let read = |offset, length| {
-        access.client.read_file(v1::ReadFileRequest { file: target.clone(), offset, length })
+        let request = v1::ReadFileRequest { file: target.clone(), offset, length };
+        call(&access, move || client.read_file(request.clone()))
+            .map_err(|error| Operation::Read.reword(&path, error))
     };
     if transfer::has_range(&headers) {
-        let size = call(&access, || read(0, Some(0))).await?.file().size_bytes;
+        let size = read(0, Some(0)).await?.file().size_bytes;
         // Files in /proc report the size 0, and are sent whole.
         match transfer::requested_range(&headers, size).filter(|_| size > 0) {
             Some(part) if part.is_empty() => return Ok(transfer::unsatisfiable(size)),
             Some(part) => {
-                let reader = call(&access, || read(part.start, Some(part.end - part.start))).await?;
+                let reader = read(part.start, Some(part.end - part.start)).await?;
                 return Ok(transfer::download_part(&gateway, reader, part));
             }
             None => {}
         }
     }
-    let reader = call(&access, || read(0, None)).await?;
+    let reader = read(0, None).await?;
     Ok(([(ACCEPT_RANGES, "bytes")], transfer::download(&gateway, &headers, reader).await?).into_response())
 }
 
@@ -147,7 +152,7 @@ pub(super) async fn write(
     if written.is_err() {
         transfer::discard(content).await;
     }
-    written.map(Json)
+    Ok(Json(written.map_err(|FilesError(error)| Operation::Write.reword(&request.path, error))?))
 }
 
 /// Each file is replaced once it is complete, so a failure leaves the earlier ones written.

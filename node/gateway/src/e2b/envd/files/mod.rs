@@ -8,6 +8,7 @@ mod search;
 mod signature;
 mod target;
 mod watch;
+mod words;
 mod writer;
 
 use axum::Router;

@@ -1,7 +1,7 @@
 //! Translates envd's paths for `FileService`, and its errors for the SDKs.
 
 use axum::http::StatusCode;
-use sandkeeper_client::{ClientError, v1};
+use sandkeeper_client::{ClientError, Reason, v1};
 
 use crate::e2b::envd::access::SandboxAccess;
 use crate::e2b::envd::connect::EnvdError;
@@ -48,11 +48,11 @@ where
 
 /// Gives an error from the sandbox the status by which the SDKs choose their exception.
 pub(super) fn with_envd_status(error: ApiError) -> ApiError {
-    let status = match error.reason.as_str() {
+    let status = match error.reason {
         // An unknown user or group must not be mistaken for a missing file.
-        "NOT_FOUND_IN_SANDBOX" if error.cause == v1::ErrorCause::NoSuchUser => StatusCode::UNAUTHORIZED,
-        "INVALID_OPERATION" => StatusCode::BAD_REQUEST,
-        "NO_SPACE_IN_SANDBOX" => StatusCode::INSUFFICIENT_STORAGE,
+        Reason::NotFoundInSandbox if error.cause == v1::ErrorCause::NoSuchUser => StatusCode::UNAUTHORIZED,
+        Reason::InvalidOperation => StatusCode::BAD_REQUEST,
+        Reason::NoSpaceInSandbox => StatusCode::INSUFFICIENT_STORAGE,
         _ => error.status,
     };
     ApiError { status, ..error }

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use axum::extract::State;
-use axum::http::StatusCode;
 use axum::response::Response;
+use sandkeeper_client::Reason;
 use sandkeeper_client::v1::{self, FileEventType};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -12,6 +12,7 @@ use tokio::time::{sleep, timeout};
 
 use super::entry::Entry;
 use super::target::{call, directory};
+use super::words::Operation;
 use crate::e2b::envd::access::SandboxAccess;
 use crate::e2b::envd::connect::{self, EnvdError, Enveloped, KeepAlive, Timeout, Unary};
 use crate::error::ApiError;
@@ -67,7 +68,7 @@ fn convert(top: &str, event: &v1::FileEvent) -> Result<Vec<Event>, EnvdError> {
         FileEventType::Overflow => {
             let message =
                 "events were lost, because they came faster than they were read; list the directory again";
-            return Err(ApiError::new(StatusCode::CONFLICT, "EVENTS_LOST", message).into());
+            return Err(ApiError::new(Reason::EventsLost, message).into());
         }
     };
     let name = event.path.strip_prefix(top).unwrap_or(&event.path).trim_start_matches('/');
@@ -86,7 +87,9 @@ pub(super) async fn stream(
     let mut expired = Box::pin(sleep(limit.unwrap_or(Duration::MAX)));
     let file = Some(directory(&access, &request.path));
     let stat = v1::StatFileRequest { file: file.clone(), follow_links: true };
-    let top = call(&access, || access.client.stat_file(stat.clone())).await?.file.unwrap_or_default().path;
+    let top = call(&access, || access.client.stat_file(stat.clone())).await;
+    let top =
+        top.map_err(|error| Operation::Watch.reword(&request.path, error))?.file.unwrap_or_default().path;
     let request =
         v1::WatchFilesRequest { file, recursive: request.recursive, describe: request.include_entry };
     let mut watch = call(&access, || access.client.watch_files(request.clone())).await?;
@@ -97,11 +100,11 @@ pub(super) async fn stream(
                 next = timeout(keepalive, watch.next()) => Ok(next),
                 () = &mut expired => {
                     let message = "the watch has reached its timeout";
-                    Err(ApiError::new(StatusCode::GATEWAY_TIMEOUT, "DEADLINE_EXCEEDED", message))
+                    Err(ApiError::new(Reason::DeadlineExceeded, message))
                 }
                 () = gateway.stopping().cancelled() => {
                     let message = "the gateway is shutting down; watch the directory again";
-                    Err(ApiError::new(StatusCode::SERVICE_UNAVAILABLE, "UNAVAILABLE", message))
+                    Err(ApiError::new(Reason::Unavailable, message))
                 }
             };
             let Ok(events) = next? else {
@@ -122,12 +125,13 @@ pub(super) async fn create(
     access: SandboxAccess,
     Unary(request): Unary<WatchRequest>,
 ) -> Result<Json<Value>, EnvdError> {
-    let request = v1::CreateWatcherRequest {
+    let create = v1::CreateWatcherRequest {
         file: Some(directory(&access, &request.path)),
         recursive: request.recursive,
         describe: request.include_entry,
     };
-    let created = call(&access, || access.client.create_watcher(request.clone())).await?;
+    let created = call(&access, || access.client.create_watcher(create.clone())).await;
+    let created = created.map_err(|error| Operation::Watch.reword(&request.path, error))?;
     Ok(Json(json!({ "watcherId": created.watcher_id })))
 }
 

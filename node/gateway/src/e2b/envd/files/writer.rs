@@ -3,10 +3,9 @@
 use std::collections::BTreeMap;
 use std::pin::pin;
 
-use axum::http::StatusCode;
 use bytes::Bytes;
 use futures::{Stream, StreamExt as _};
-use sandkeeper_client::{FileBatch, v1};
+use sandkeeper_client::{FileBatch, Reason, v1};
 use serde::Serialize;
 
 use super::entry::metadata;
@@ -93,7 +92,7 @@ impl<'a> Writer<'a> {
         if file.attributes.is_empty() && !self.attributes.is_empty() {
             let message = "the file was written without its metadata, which this sandbox does not support; \
                            restart it on a newer agent";
-            return Err(ApiError::new(StatusCode::CONFLICT, "NOT_SUPPORTED", message).into());
+            return Err(ApiError::new(Reason::NotSupported, message).into());
         }
         let written =
             Written { name: file.name, path: file.path, r#type: "file", metadata: metadata(file.attributes) };

@@ -3,11 +3,11 @@
 
 use std::time::Duration;
 
-use axum::extract::State;
-use axum::http::StatusCode;
+use axum::extract::{Request, State};
 use axum::response::Response;
+use sandkeeper_async::blocking;
 use sandkeeper_client::v1::exec_input::Input as Message;
-use sandkeeper_client::{Exec, v1};
+use sandkeeper_client::{Exec, Reason, v1};
 use tokio::time::timeout;
 
 use super::attach;
@@ -15,19 +15,28 @@ use super::messages::{
     Empty, Input, Selected, Selector, SendInputRequest, StreamInputRequest, UpdateRequest,
 };
 use super::output::{shutting_down, timed_out};
+use crate::admission::Admission;
 use crate::e2b::envd::access::SandboxAccess;
 use crate::e2b::envd::connect::{self, EnvdError, Incoming, Unary};
 use crate::error::ApiError;
-use crate::extract::Json;
+use crate::extract::{Json, MAX_BODY_BYTES, parse_json, read_body_within};
 use crate::gateway::Gateway;
 
+/// The body of one call, in which base64 adds a third to the input.
+const MAX_INPUT_BYTES: usize = 32 << 20;
 /// How long a process may take to accept one input, and a client to send the next message of a stream.
 const INPUT_TIMEOUT: Duration = Duration::from_secs(300);
 
-pub(super) async fn send(
-    access: SandboxAccess,
-    Unary(request): Unary<SendInputRequest>,
-) -> Result<Json<Empty>, EnvdError> {
+pub(super) async fn send(access: SandboxAccess, request: Request) -> Result<Json<Empty>, EnvdError> {
+    let admission = Admission::of(request.extensions());
+    let body = read_body_within(request, MAX_INPUT_BYTES, "send the input in several calls").await?;
+    // Parsing copies the text, and then decodes it.
+    admission.hold(2 * body.len())?;
+    let request: SendInputRequest = if body.len() > MAX_BODY_BYTES {
+        blocking(move || parse_json(&body)).await?
+    } else {
+        parse_json(&body)?
+    };
     write(&access, &request.process, request.input).await?;
     Ok(Json(Empty {}))
 }
@@ -107,5 +116,5 @@ async fn deliver(exec: Exec, message: Message) -> Result<bool, EnvdError> {
 
 fn unsuitable(process: &v1::Process, problem: &str) -> EnvdError {
     let message = format!("the command with pid {} {problem}", process.pid);
-    ApiError::new(StatusCode::BAD_REQUEST, "INVALID_ARGUMENT", message).into()
+    ApiError::new(Reason::InvalidArgument, message).into()
 }

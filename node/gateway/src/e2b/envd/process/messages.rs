@@ -13,6 +13,35 @@ use serde_json::Value;
 
 use crate::error::ApiError;
 
+/// How Go, and thus envd, describes the signals from 1 on.
+const SIGNALS: [&str; 25] = [
+    "hangup",
+    "interrupt",
+    "quit",
+    "illegal instruction",
+    "trace/breakpoint trap",
+    "aborted",
+    "bus error",
+    "floating point exception",
+    "killed",
+    "user defined signal 1",
+    "segmentation fault",
+    "user defined signal 2",
+    "broken pipe",
+    "alarm clock",
+    "terminated",
+    "stack fault",
+    "child exited",
+    "continued",
+    "stopped (signal)",
+    "stopped",
+    "stopped (tty input)",
+    "stopped (tty output)",
+    "urgent I/O condition",
+    "CPU time limit exceeded",
+    "file size limit exceeded",
+];
+
 #[derive(Deserialize, Serialize)]
 pub(super) struct Empty {}
 
@@ -179,11 +208,10 @@ impl End {
     pub(super) fn new(exit_code: i32, usage: &v1::ProcessUsage) -> Self {
         let status = match usage.signal {
             0 => format!("exit status {exit_code}"),
-            1 => "signal: hangup".to_owned(),
-            2 => "signal: interrupt".to_owned(),
-            9 => "signal: killed".to_owned(),
-            15 => "signal: terminated".to_owned(),
-            number => format!("signal: {number}"),
+            number => match SIGNALS.iter().zip(1..).find(|(_, own)| *own == number) {
+                Some((words, _)) => format!("signal: {words}"),
+                None => format!("signal: signal {number}"),
+            },
         };
         let error = match usage.limit() {
             v1::ProcessLimit::Memory => Some(format!("{status} (the sandbox ran out of memory)")),

@@ -4,11 +4,13 @@ mod input;
 mod messages;
 mod output;
 
+use std::collections::BTreeMap;
+
 use axum::Router;
 use axum::http::StatusCode;
 use axum::response::Response;
 use axum::routing::{get, post};
-use sandkeeper_client::{Exec, ExecTask, v1};
+use sandkeeper_client::{Exec, ExecTask, Reason, v1};
 
 use self::messages::{Empty, ListResponse, Selected, Selector, SendSignalRequest, StartRequest};
 use self::output::Streaming;
@@ -44,7 +46,7 @@ async fn health(access: SandboxAccess) -> Result<StatusCode, EnvdError> {
         }
         phase => {
             let message = format!("it is {}", phase.as_str_name().trim_start_matches("PHASE_"));
-            Err(ApiError::new(StatusCode::CONFLICT, "NOT_RUNNING", message).into())
+            Err(ApiError::new(Reason::NotRunning, message).into())
         }
     }
 }
@@ -55,10 +57,13 @@ async fn start(
     Enveloped(request): Enveloped<StartRequest>,
 ) -> Result<Response, EnvdError> {
     let StartRequest { process, pty, tag, stdin } = request;
+    let cwd = process.cwd.unwrap_or_default();
+    let mut envs = daemon_variables(&access);
+    envs.extend(process.envs);
     let command = v1::ExecCommand {
         command: [process.cmd].into_iter().chain(process.args).collect(),
-        envs: process.envs,
-        working_dir: working_dir(process.cwd.unwrap_or_default()),
+        envs,
+        working_dir: working_dir(cwd.clone()),
         stdin: pty.is_some() || stdin.unwrap_or(true),
         terminal: pty.map(Into::into),
         user: access.user.clone(),
@@ -67,12 +72,24 @@ async fn start(
     let task = ExecTask::Start(v1::StartTask {
         command: Some(command),
         detach: true,
+        no_leader: true,
         timeout: streaming.timeout.and_then(|timeout| timeout.try_into().ok()),
         name: tag.unwrap_or_default(),
         ..Default::default()
     });
     let exec = access.awake(|| access.client.exec(access.sandbox.clone(), task.clone())).await;
-    Ok(streaming.respond(access, exec.map_err(start_error)?))
+    Ok(streaming.respond(access, exec.map_err(|error| start_error(error, &cwd))?))
+}
+
+/// What envd tells each command about its sandbox.
+fn daemon_variables(access: &SandboxAccess) -> BTreeMap<String, String> {
+    [
+        ("E2B_SANDBOX", "true"),
+        ("E2B_SANDBOX_ID", &access.sandbox.sandbox_id),
+        ("E2B_TEMPLATE_ID", &access.template),
+    ]
+    .map(|(name, value)| (name.to_owned(), value.to_owned()))
+    .into()
 }
 
 /// As in envd, a relative path starts at the user's home. The default is the image's directory, or else that home.
@@ -86,12 +103,15 @@ fn working_dir(cwd: String) -> String {
     }
 }
 
-/// Gives the failures of a start the codes that envd gives them.
-fn start_error(EnvdError(error): EnvdError) -> EnvdError {
-    let status = match error.reason.as_str() {
+/// Gives the failures of a start the codes and the words that envd gives them.
+fn start_error(EnvdError(mut error): EnvdError, cwd: &str) -> EnvdError {
+    if error.reason == Reason::CanNotStart && error.cause == v1::ErrorCause::NoSuchFile {
+        error = error.prefixed(format_args!("cwd '{cwd}' does not exist"));
+    }
+    let status = match error.reason {
         // The user is unknown.
-        "NOT_FOUND_IN_SANDBOX" => StatusCode::UNAUTHORIZED,
-        "PROGRAM_NOT_FOUND" | "CAN_NOT_START" => StatusCode::BAD_REQUEST,
+        Reason::NotFoundInSandbox => StatusCode::UNAUTHORIZED,
+        Reason::ProgramNotFound | Reason::CanNotStart => StatusCode::BAD_REQUEST,
         _ => error.status,
     };
     EnvdError(ApiError { status, ..error })
@@ -138,8 +158,8 @@ async fn attach(access: &SandboxAccess, selector: &Selector) -> Result<(Exec, v1
 
 /// For envd, a process that has exited does not exist.
 fn selection_error(error: EnvdError, selector: &Selector) -> EnvdError {
-    match error.0.reason.as_str() {
-        "NOT_FOUND_IN_SANDBOX" | "INVALID_OPERATION" => selector.not_found().into(),
+    match error.0.reason {
+        Reason::NotFoundInSandbox | Reason::InvalidOperation => selector.not_found().into(),
         _ => error,
     }
 }

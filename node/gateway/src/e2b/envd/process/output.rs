@@ -10,7 +10,7 @@ use axum::http::request::Parts;
 use axum::response::Response;
 use futures::{Stream, StreamExt};
 use sandkeeper_client::v1::process_ref::Process as Key;
-use sandkeeper_client::{Exec, ExecEvent, ExecOutput, v1};
+use sandkeeper_client::{Exec, ExecEvent, ExecOutput, Reason, v1};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 
@@ -116,7 +116,7 @@ async fn next_event(
                  redirect the output to a file",
                 output.skipped()
             );
-            return Err(ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, "DATA_LOSS", message).into());
+            return Err(ApiError::new(Reason::DataLoss, message).into());
         }
         match event {
             // A kill without a duration is the agent's guess. The sandbox may have been saved instead.
@@ -141,9 +141,9 @@ async fn next_event(
                 *output = exec.split().1;
                 presumed_exit = None;
             }
-            Err(error) if error.reason() == Some("EXEC_BROKEN") => {}
+            Err(error) if error.is(Reason::ExecBroken) => {}
             // The next save has begun already.
-            Err(error) if resumed && error.reason() == Some("NOT_RUNNING") => {}
+            Err(error) if resumed && error.is(Reason::NotRunning) => {}
             Err(error) if error.code() == Some(sandkeeper_client::Code::Unauthenticated) => {
                 return Err(error.into());
             }
@@ -184,7 +184,7 @@ async fn end(access: &SandboxAccess, exit_code: i32, usage: v1::ProcessUsage) ->
     if let Some(cause) = usage.sandbox_end().cause() {
         let message = format!("the command was killed because {cause}");
         // As after `disconnected`, the SDKs check the sandbox themselves, and add the words that their users expect.
-        return Err(ApiError::new(StatusCode::BAD_GATEWAY, "EXEC_BROKEN", message).into());
+        return Err(ApiError::with_status(StatusCode::BAD_GATEWAY, Reason::ExecBroken, message).into());
     }
     // An older control node does not report the end of the sandbox.
     if usage.signal != 0 {
@@ -192,7 +192,7 @@ async fn end(access: &SandboxAccess, exit_code: i32, usage: v1::ProcessUsage) ->
             Ok(found) => found
                 .sandbox
                 .is_none_or(|sandbox| !matches!(sandbox.phase(), v1::Phase::Running | v1::Phase::Lost)),
-            Err(error) => error.reason() == Some("SANDBOX_NOT_FOUND"),
+            Err(error) => error.is(Reason::SandboxNotFound),
         };
         if has_ended {
             return Err(disconnected());
@@ -204,15 +204,15 @@ async fn end(access: &SandboxAccess, exit_code: i32, usage: v1::ProcessUsage) ->
 /// The SDKs respond to this error by checking whether the sandbox still runs.
 fn disconnected() -> EnvdError {
     let message = "the connection to the sandbox ended before the command did";
-    ApiError::new(StatusCode::BAD_GATEWAY, "EXEC_BROKEN", message).into()
+    ApiError::with_status(StatusCode::BAD_GATEWAY, Reason::ExecBroken, message).into()
 }
 
 pub(super) fn shutting_down() -> EnvdError {
     let message = "the gateway is shutting down; the command keeps running, so connect to it again";
-    ApiError::new(StatusCode::SERVICE_UNAVAILABLE, "UNAVAILABLE", message).into()
+    ApiError::new(Reason::Unavailable, message).into()
 }
 
 pub(super) fn timed_out(what: &str, limit: Duration) -> EnvdError {
     let message = format!("{what} within {}", humantime::format_duration(limit));
-    ApiError::new(StatusCode::GATEWAY_TIMEOUT, "DEADLINE_EXCEEDED", message).into()
+    ApiError::new(Reason::DeadlineExceeded, message).into()
 }

@@ -7,7 +7,7 @@ use sandkeeper_cli_base::error::CliError;
 use sandkeeper_cli_base::interrupt::Interrupt;
 use sandkeeper_cli_base::output::note;
 use sandkeeper_client::v1::{self, BuildStatus};
-use sandkeeper_client::{Client, ClientError};
+use sandkeeper_client::{Client, ClientError, Reason};
 
 use super::report::{Detail, Report};
 use crate::cmd::image::view;
@@ -40,11 +40,11 @@ pub async fn start(
             note("warning: building without the logins that the agents are too old to use");
             continue;
         }
-        let lacks_key = started.as_ref().is_err_and(|error| error.reason() == Some("NO_SECRETS_KEY"));
+        let lacks_key = started.as_ref().is_err_and(|error| error.is(Reason::NoSecretsKey));
         if request.secrets.take_if(|secrets| lacks_key && secrets.files.is_empty()).is_none() {
-            return started.map_err(|error| match error.reason() {
+            return started.map_err(|error| match error.known_reason() {
                 // The usual advice is to wait for capacity, which a build does if any agent could run it.
-                Some("NO_CAPACITY") => anyhow!(
+                Reason::NoCapacity => anyhow!(
                     "cannot start the build: {error}\nA build needs an agent with the runtime oci that matches its pool, \
                      labels, platform and limits. See `sandkeeper agents list`."
                 )

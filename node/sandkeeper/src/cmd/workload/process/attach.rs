@@ -11,7 +11,7 @@ use sandkeeper_cli_base::error::CliError;
 use sandkeeper_cli_base::interrupt::Interrupt;
 use sandkeeper_cli_base::output::note;
 use sandkeeper_client::v1::process_ref::Process;
-use sandkeeper_client::{ClientError, Code, ExecInput, ExecOutput, v1};
+use sandkeeper_client::{ClientError, Code, ExecInput, ExecOutput, Reason, v1};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::{Instant, sleep};
 
@@ -236,7 +236,7 @@ fn is_transient(error: &ClientError) -> bool {
     // A proxy reports a broken stream with one of these codes and no reason.
     matches!(error.code(), None | Some(Code::Internal | Code::Unknown))
         || matches!(
-            error.reason(),
-            Some("EXEC_BROKEN" | "AGENT_NOT_CONNECTED" | "AGENT_LOST" | "TOO_MANY_TUNNELS")
+            error.known_reason(),
+            Reason::ExecBroken | Reason::AgentNotConnected | Reason::AgentLost | Reason::TooManyTunnels
         )
 }

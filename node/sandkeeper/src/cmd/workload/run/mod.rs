@@ -9,7 +9,7 @@ use sandkeeper_cli_base::context::Context;
 use sandkeeper_cli_base::error::{BROKEN_PIPE, CliError};
 use sandkeeper_cli_base::interrupt::Interrupt;
 use sandkeeper_cli_base::output::{note, with_progress};
-use sandkeeper_client::{Client, ClientError, Code, v1};
+use sandkeeper_client::{Client, ClientError, Code, Reason, v1};
 use tokio::time::sleep;
 use uuid::Uuid;
 
@@ -167,7 +167,7 @@ async fn make(
     let is_certain =
         matches!(&answer, Ok(answer) if !answer.as_ref().is_err_and(ClientError::may_have_taken_effect));
     let made = match answer {
-        Ok(Err(error)) if error.reason() == Some("AGENT_LOST") => {
+        Ok(Err(error)) if error.is(Reason::AgentLost) => {
             discard_lost(&error, context).await;
             return Err(error.into());
         }

@@ -26,6 +26,8 @@ pub(super) struct Member {
     pub(super) terminal: Option<u32>,
     /// Its descriptors of `/dev/tty`.
     pub(super) dev_ttys: Vec<Descriptor>,
+    /// The device and inode of its program.
+    pub(super) program: Option<(u64, u64)>,
     status: Status,
 }
 
@@ -55,6 +57,7 @@ impl Member {
             pid: status.nspid.as_ref()?.last()?.cast_unsigned(),
             terminal: (device != 0).then(|| minor(device.into()) as u32),
             dev_ttys: descriptors(host_pid).filter(is_dev_tty).take(MAX_DEV_TTYS).collect(),
+            program: fs::metadata(format!("/proc/{host_pid}/exe")).ok().map(|file| (file.dev(), file.ino())),
             status,
         })
     }

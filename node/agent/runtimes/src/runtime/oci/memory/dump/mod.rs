@@ -55,11 +55,19 @@ impl<'a> Dump<'a> {
         }
     }
 
+    /// The processes that run the same program as process 1.
+    fn supervisors(&self) -> BTreeSet<u32> {
+        let program =
+            self.members.iter().find(|member| member.pid == tree::INIT).and_then(|init| init.program);
+        let same = self.members.iter().filter(|member| program.is_some() && member.program == program);
+        same.map(|member| member.pid).collect()
+    }
+
     /// Fails unless a restore is expected to work afterwards.
     pub(super) fn make_restorable(&self) -> io::Result<()> {
         let mut entries = Entries::read(self.dir, "pstree.img")?;
         let mut tasks: Vec<tree::Task> = entries.decode()?;
-        tree::move_orphans(&mut tasks);
+        tree::move_orphans(&mut tasks, &self.supervisors());
         terminals::adjust(self.dir, &self.members, &mut tasks)?;
         if let Some(pid) = tree::find_unrestorable(&tasks) {
             let member = self.members.iter().find(|member| member.pid == pid);

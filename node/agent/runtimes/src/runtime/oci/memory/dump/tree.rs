@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The id of the supervisor, and of the session that only its own processes have.
-const INIT: u32 = 1;
+pub(super) const INIT: u32 = 1;
 
 /// CRIU's `pstree_entry`. A parent precedes its children.
 #[derive(Clone, Copy, prost::Message)]
@@ -20,11 +20,13 @@ pub(super) struct Task {
     pub(super) session: u32,
 }
 
-/// Gives process 1 the orphans that the supervisor's monitors have adopted. A command leads its session, so it stays.
-pub(super) fn move_orphans(tasks: &mut [Task]) {
-    let ours: BTreeSet<_> = tasks.iter().filter(|task| task.session == INIT).map(|task| task.pid).collect();
+/// Gives process 1 the orphans that the supervisor's monitors have adopted. A command leads its session, or is in that of its
+/// monitor, so it stays. `supervisors` run the supervisor's program, which reveals a monitor with a session of its own.
+pub(super) fn move_orphans(tasks: &mut [Task], supervisors: &BTreeSet<u32>) {
+    let is_ours = |task: &&Task| task.session == INIT || supervisors.contains(&task.pid);
+    let ours: BTreeSet<_> = tasks.iter().filter(is_ours).map(|task| task.pid).collect();
     for task in tasks {
-        if ours.contains(&task.parent) && ![INIT, task.pid].contains(&task.session) {
+        if ours.contains(&task.parent) && ![INIT, task.pid, task.parent].contains(&task.session) {
             task.parent = INIT;
         }
     }
@@ -73,8 +75,17 @@ mod tests {
     fn only_the_orphans_of_monitors_move() {
         let mut tasks = tree(&[[4, 2, 3], [6, 2, 5], [7, 6, 5], [8, 2, 8]]);
         assert_eq!(find_unrestorable(&tasks), Some(4));
-        move_orphans(&mut tasks);
+        move_orphans(&mut tasks, &BTreeSet::new());
         assert_eq!(tasks.iter().map(|task| task.parent).collect::<Vec<_>>(), [0, 1, 2, 1, 1, 6, 2]);
+        assert_eq!(find_unrestorable(&tasks), None);
+    }
+
+    #[test]
+    fn a_monitor_may_lead_the_session_of_its_command() {
+        let mut tasks = tree(&[[4, 1, 4], [5, 4, 4], [7, 4, 6]]);
+        assert_eq!(find_unrestorable(&tasks), Some(7));
+        move_orphans(&mut tasks, &[1, 2, 4].into());
+        assert_eq!(tasks.iter().map(|task| task.parent).collect::<Vec<_>>(), [0, 1, 2, 1, 4, 1]);
         assert_eq!(find_unrestorable(&tasks), None);
     }
 

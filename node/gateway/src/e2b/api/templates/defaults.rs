@@ -1,0 +1,58 @@
+//! Gives a new template the defaults of its namespace.
+
+use sandkeeper_client::v1;
+
+/// The runtime classes whose memory CRIU cannot save.
+const NOT_SAVED: [&str; 2] = ["gvisor", "qemu"];
+
+/// `spec` has the settings of the template that the build starts from, which take precedence.
+pub(super) fn applied(
+    mut spec: v1::CreateSandboxRequest,
+    rules: v1::SandboxRules,
+) -> v1::CreateSandboxRequest {
+    let Some(defaults) = rules.templates else { return spec };
+    let label = spec.labels.get("runtime-class");
+    let must_save = spec.options.as_ref().is_some_and(|options| options.save_memory);
+    let is_possible = !(must_save && NOT_SAVED.contains(&defaults.runtime_class.as_str()));
+    if spec.runtime_class.is_empty() && label.is_none() && is_possible {
+        spec.runtime_class.clone_from(&defaults.runtime_class);
+    }
+    let classes = [Some(&spec.runtime_class), label, Some(&rules.runtime_class)];
+    let has_conflict = classes.into_iter().flatten().any(|class| NOT_SAVED.contains(&class.as_str()))
+        || spec.network() == v1::NetworkMode::Host
+        || spec
+            .options
+            .as_ref()
+            .is_some_and(|options| options.nesting || options.show_limits || !options.mount_hosts.is_empty());
+    if defaults.save_memory() && !has_conflict {
+        spec.options.get_or_insert_default().save_memory = true;
+    }
+    spec
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_base_template_wins_and_a_default_never_makes_a_build_invalid() {
+        let result = |class: &str, spec: v1::CreateSandboxRequest| {
+            let defaults = v1::TemplateDefaults {
+                warm_min: None,
+                save_memory: Some(true),
+                runtime_class: class.to_owned(),
+            };
+            let spec = applied(spec, v1::SandboxRules { templates: Some(defaults), ..Default::default() });
+            (spec.runtime_class, spec.options.is_some_and(|options| options.save_memory))
+        };
+        let plain = v1::CreateSandboxRequest::default;
+        assert_eq!(result("runc", plain()), ("runc".to_owned(), true));
+        assert_eq!(result("gvisor", plain()), ("gvisor".to_owned(), false));
+        let options = Some(Box::new(v1::SandboxOptions { save_memory: true, ..Default::default() }));
+        assert_eq!(result("gvisor", v1::CreateSandboxRequest { options, ..plain() }), (String::new(), true));
+        let own = v1::CreateSandboxRequest { runtime_class: "qemu".to_owned(), ..plain() };
+        assert_eq!(result("runc", own), ("qemu".to_owned(), false));
+        let options = Some(Box::new(v1::SandboxOptions { nesting: true, ..Default::default() }));
+        assert_eq!(result("", v1::CreateSandboxRequest { options, ..plain() }), (String::new(), false));
+    }
+}
