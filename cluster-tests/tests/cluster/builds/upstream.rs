@@ -20,18 +20,19 @@ use super::harness::{cached, options};
 
 const NAME_SERVER: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 2);
 /// The name and port of each package registry, and its address in the test's network.
-const HOSTS: [(&str, u16, Ipv4Addr); 4] = [
+const HOSTS: [(&str, u16, Ipv4Addr); 5] = [
     ("deb.debian.org", 80, Ipv4Addr::new(192, 0, 2, 3)),
     ("pypi.org", 443, Ipv4Addr::new(192, 0, 2, 4)),
     ("files.pythonhosted.org", 443, Ipv4Addr::new(192, 0, 2, 5)),
     ("registry.npmjs.org", 443, Ipv4Addr::new(192, 0, 2, 6)),
+    ("conda.anaconda.org", 443, Ipv4Addr::new(192, 0, 2, 7)),
 ];
 const NETWORK: &str = "
     ip netns add upstream
     ip link add upstream type veth peer name eth0 netns upstream
     ip address add 192.0.2.1/24 dev upstream
     ip link set upstream up
-    for last in 2 3 4 5 6; do ip -n upstream address add 192.0.2.$last/24 dev eth0; done
+    for last in 2 3 4 5 6 7; do ip -n upstream address add 192.0.2.$last/24 dev eth0; done
     ip -n upstream link set eth0 up";
 
 /// The archive that stands for `debian:13-slim`.

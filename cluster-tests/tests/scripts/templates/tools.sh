@@ -14,7 +14,13 @@ test -f /usr/lib/python3/dist-packages/packaging/version.py
 sudo apt-get -qq remove python3-idna
 test -z "$(find /usr/lib/python3/dist-packages -maxdepth 1 -name 'idna*')"
 
-# The build has not fallen back to Debian's npm.
+printf 'found\n' >file
+zip -q archive.zip file
+test "$(rg -l found) $(fd archive)" = 'file archive.zip'
+uv run --quiet --no-project --with idna python -c 'import idna'
+
+# The build has not fallen back to Debian's Node.js.
+test "$(node -p 'parseInt(process.versions.node)')" = 24
 test "$(command -v npm)" = /usr/local/bin/npm
 npm install --global --no-audit semver@7
 test "$(semver 1.2.3) $(npx --no semver 1.2.4)" = '1.2.3 1.2.4'

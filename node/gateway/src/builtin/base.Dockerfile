@@ -1,4 +1,5 @@
 
+# Step: Setting up pip and npm
 # Programs for E2B run `pip install` outside of a virtual environment.
 ARG PIP_INDEX_URL
 ARG NPM_REGISTRY

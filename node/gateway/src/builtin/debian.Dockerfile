@@ -1,7 +1,9 @@
 ARG BASE_IMAGE=debian:13-slim
+# Step: Fetching the base image
 FROM $BASE_IMAGE
 USER 0:0
 
+# Step: Installing Debian's packages
 # The URL of a mirror, or a whole line for sources.list.
 ARG APT_MIRROR
 # @PACKAGES@

@@ -1,5 +1,6 @@
 
 # This continues the Dockerfile of `base`.
+# Step: Installing Docker
 USER 0:0
 ARG DOCKER_PACKAGES="docker.io docker-cli docker-compose docker-buildx"
 RUN <<'END'

@@ -1,5 +1,9 @@
 
 # This continues debian.Dockerfile.
+# Step: Installing Node.js
+RUN [ "$PACKAGES" != "$DEFAULT_PACKAGES" ] || /usr/lib/sandkeeper/install-node
+
+# Step: Compiling Go's standard library
 RUN <<'END'
 set -e
 # Since version 1.20, Go comes without a compiled standard library. Every submission would have to compile it.
@@ -12,5 +16,7 @@ find / -xdev -type f -perm /6000 -exec chmod ug-s {} +
 rm -rf /tmp/go-cache /var/lib/apt/lists/*
 END
 ENV LANG=C.UTF-8
+# NumPy would start a thread, and reserve 40 MiB, for each CPU of the host.
+ENV OPENBLAS_NUM_THREADS=1 OMP_NUM_THREADS=1
 WORKDIR /box
 USER judge

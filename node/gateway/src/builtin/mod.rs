@@ -35,17 +35,39 @@ pub const TEMPLATES: &[Builtin] = &[
         dockerfile: || for_e2b("") + &docker::instructions(),
         spec: docker::spec,
     },
+    Builtin {
+        name: "desktop",
+        description: "The template base with Xfce, Firefox and a VNC server, for E2B's desktop SDK",
+        dockerfile: || for_e2b("") + include_str!("desktop.Dockerfile"),
+        spec: || v1::CreateSandboxRequest {
+            resources: Some(v1::Resources { cpu_millis: None, memory_bytes: Some(DESKTOP_MEMORY_BYTES) }),
+            ..provision::spec()
+        },
+    },
 ];
 
-/// `npm.Dockerfile` adds npm to the default packages.
-const BASE_PACKAGES: &str = r#"ARG DEFAULT_PACKAGES="build-essential ca-certificates curl git iproute2 jq less libnode-dev nodejs \
-openssh-client procps python-is-python3 python3 python3-dev python3-pip python3-venv sudo unzip wget xz-utils"
+/// Enough for Xfce and a browser with a few tabs.
+const DESKTOP_MEMORY_BYTES: i64 = 2 << 30;
+
+/// A comment that starts with this names the instructions after it, for the progress of a build.
+pub const STEP_COMMENT: &str = "# Step: ";
+
+/// `tools.Dockerfile` adds Node.js and uv to the default packages.
+const BASE_PACKAGES: &str = r#"ARG DEFAULT_PACKAGES="build-essential ca-certificates curl fd-find file gh git iproute2 jq less \
+openssh-client procps python-is-python3 python3 python3-dev python3-pip python3-venv ripgrep sqlite3 sudo tmux tree unzip \
+wget xz-utils zip zstd"
 ARG PACKAGES=$DEFAULT_PACKAGES"#;
 
 /// The start of every template. It installs `PACKAGES`, which `arguments` must declare, on `BASE_IMAGE`.
 fn debian(arguments: &str) -> String {
     let installer = provision::copy("/usr/lib/sandkeeper/apt-install", include_str!("apt-install.sh"));
-    include_str!("debian.Dockerfile").replace("# @PACKAGES@", &(installer + arguments))
+    [
+        include_str!("debian.Dockerfile").replace("# @PACKAGES@", &(installer + arguments)).as_str(),
+        &provision::copy("/usr/lib/sandkeeper/node.lock", include_str!("node.lock")),
+        &provision::copy("/usr/lib/sandkeeper/install-node", include_str!("install-node.sh")),
+        "ARG CONDA_MIRROR\n",
+    ]
+    .concat()
 }
 
 /// The Dockerfile of `base`, with more instructions.
@@ -54,8 +76,9 @@ fn for_e2b(instructions: &str) -> String {
         &debian(BASE_PACKAGES),
         &provision::copy("/usr/lib/sandkeeper/pip-records", include_str!("pip-records.sh")),
         include_str!("base.Dockerfile"),
-        include_str!("npm.Dockerfile"),
+        include_str!("tools.Dockerfile"),
         instructions,
+        "# Step: Setting up the default user\n",
         &provision::instructions(provision::USER),
     ]
     .concat()

@@ -1,7 +1,19 @@
 
-# This continues npm.Dockerfile. The server's files are copied after it.
-RUN /usr/lib/sandkeeper/apt-install esbuild fonts-noto-cjk node-acorn nodejs python3-pip
+# This continues tools.Dockerfile. The server's files are copied after it.
+# Step: Installing fonts and the tools for JavaScript
+RUN <<'END'
+set -e
+/usr/lib/sandkeeper/apt-install esbuild fonts-noto-cjk python3-pip
+/usr/lib/sandkeeper/install-node
+[ ! -e /usr/share/nodejs/acorn ] || exit 0
+# Installing the package would add a second Node.js.
+cd "$(mktemp -d)"
+apt-get -q download node-acorn
+dpkg -x node-acorn*.deb /
+rm -r "$PWD"
+END
 
+# Step: Installing Python's libraries
 ARG PYTHON_PACKAGES="-r /usr/lib/sandkeeper/libraries.lock"
 RUN <<'END'
 set -ef
@@ -22,3 +34,4 @@ END
 ENV SANDKEEPER_SERVE_ENVS=1
 # NumPy would reserve 40 MiB for each CPU of the host.
 ENV OPENBLAS_NUM_THREADS=2 OMP_NUM_THREADS=2
+# Step: Adding the server for run_code

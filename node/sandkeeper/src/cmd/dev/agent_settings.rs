@@ -7,16 +7,20 @@ use sandkeeper_agent::host::{Blockage, Firewall};
 use sandkeeper_cli_base::error::CliError;
 use sandkeeper_cli_base::output::warning;
 use sandkeeper_daemons::agent::ExtraSettings;
+use sandkeeper_daemons::machine;
 
-use super::DevArgs;
+use super::{DevArgs, MAX_SLOTS};
 
-const DEFAULT_SLOTS: u64 = 4;
+/// The least default for each agent. The demo, which fills all slots, has this many.
+const MIN_SLOTS: u64 = 4;
+/// Most sandboxes of a developer are idle, so a machine with few CPUs still gets a slot for this much memory.
+const MEMORY_PER_SLOT: u64 = 512 << 20;
 const DEFAULT_SUBNET: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(10, 213, 0, 0), 16);
 
 impl DevArgs {
     /// The slots of each agent.
     pub(super) fn slots(&self) -> u64 {
-        self.slots.unwrap_or(DEFAULT_SLOTS)
+        self.slots.unwrap_or(MIN_SLOTS)
     }
 
     /// The subnet that the agents share.
@@ -33,6 +37,11 @@ impl DevArgs {
     pub(super) fn read_site(&mut self) -> Result<(), CliError> {
         let extra = self.site_flags.agent_settings()?;
         self.site_flags.apply(extra.as_ref(), &mut self.site)?;
+        self.slots = self.slots.or(extra.as_ref().and_then(|extra| extra.args.slots));
+        if self.slots.is_none() && !self.demo {
+            let total = machine::slots().max(machine::memory_bytes().unwrap_or_default() / MEMORY_PER_SLOT);
+            self.slots = Some((total / u64::from(self.agents.max(1))).clamp(MIN_SLOTS, MAX_SLOTS));
+        }
         if !self.site.proxy.is_empty() {
             self.network_proxy.get_or_insert_with(|| self.site.proxy.clone());
         }
@@ -44,7 +53,6 @@ impl DevArgs {
         }
         self.agent_file = Some(path);
         self.runtime = self.runtime.or(args.runtime);
-        self.slots = self.slots.or(args.slots);
         self.network_nat |= args.network_nat.unwrap_or_default();
         self.network_subnet = self.network_subnet.or(args.network_subnet);
         self.containerd_address = self.containerd_address.take().or(args.containerd_address);

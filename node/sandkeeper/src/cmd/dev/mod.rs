@@ -73,7 +73,7 @@ pub struct DevArgs {
     /// Number of agents
     #[arg(long, default_value_t = 2, value_parser = clap::value_parser!(u16).range(0..=64))]
     agents: u16,
-    /// Slots per agent [default: 4]
+    /// Slots per agent [default: the agents share 4 per CPU or 1 per 512 MiB, whichever is more; at least 4 each]
     #[arg(long, value_parser = clap::value_parser!(u64).range(1..=MAX_SLOTS))]
     slots: Option<u64>,
     /// Runtime that runs the sandboxes [default: oci for sandboxes with an image, and process for the others]

@@ -11,7 +11,7 @@ use anyhow::{Context as _, bail};
 use sandkeeper_async::blocking;
 use sandkeeper_cli_base::error::CliError;
 use sandkeeper_cli_base::human;
-use sandkeeper_cli_base::output::{note, note_error, warning};
+use sandkeeper_cli_base::output::{note, note_error, warning, with_progress};
 use sandkeeper_client::{Client, ClientError, v1};
 use sandkeeper_gateway::builtin;
 use sandkeeper_pki::fingerprint;
@@ -27,6 +27,7 @@ const NAMESPACE: &str = "default";
 const FIRST_START: Duration = Duration::from_mins(5);
 /// How long a pool may report a problem. After a restart, it briefly reports that the agents are cordoned.
 const PROBLEM_TIMEOUT: Duration = Duration::from_secs(15);
+const UNPACKING: &str = "Unpacking the image and starting it";
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Installs the templates, and rebuilds those that another version of `dev` has built.
@@ -55,7 +56,7 @@ pub async fn install(args: &DevArgs, client: &Client, layout: &Layout) -> Result
         }
         if args.warm_min.unwrap_or_default() == 0 {
             note(format!("Starting template {name} once, so that its image is unpacked."));
-            if let Err(error) = Box::pin(start_once(client, name)).await {
+            if let Err(error) = with_progress(UNPACKING, start_once(client, name)).await {
                 warning(&format!("cannot start a sandbox of template {name}: {error}"));
             }
         }
@@ -73,7 +74,7 @@ pub async fn install(args: &DevArgs, client: &Client, layout: &Layout) -> Result
     }
     for name in args.install.iter().filter(|_| warm_min > 0) {
         note(format!("Waiting for a warm instance of {name}."));
-        let warm = timeout(FIRST_START, Box::pin(until_warm(client, name))).await;
+        let warm = timeout(FIRST_START, with_progress(UNPACKING, until_warm(client, name))).await;
         if let Err(error) = warm.context("it is still starting").flatten() {
             warning(&format!(
                 "template {name} has no warm instance: {error}; see `sandkeeper template get {name}`"

@@ -106,7 +106,9 @@ impl InstallFlags {
         let from_line = from_line(&request);
         let is_plain =
             self.progress.as_deref().map_or_else(|| !io::stderr().is_terminal(), |mode| mode == "plain");
-        let report = Report::new(if is_plain { Detail::Log } else { Detail::Progress });
+        let dockerfile = request.recipe.as_ref().map_or("", |recipe| &recipe.dockerfile);
+        let report =
+            Report::new(if is_plain { Detail::Log } else { Detail::Progress }).with_titles(dockerfile);
         let built = match caller {
             Caller::TemplateInstall => {
                 Box::pin(session::run_until_interrupted(client, request, &report)).await

@@ -110,7 +110,7 @@ impl Store {
 }
 
 /// Locks an entry exclusively. `None`: it is in use, or gone.
-fn lock_unused(path: &Path) -> io::Result<Option<File>> {
+pub(super) fn lock_unused(path: &Path) -> io::Result<Option<File>> {
     let Some(file) = found(File::open(path))? else { return Ok(None) };
     match file.try_lock() {
         Ok(()) => Ok(is_at(&file, path)?.then_some(file)),

@@ -9,7 +9,7 @@ use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, chown};
 use std::path::{Path, PathBuf};
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::thread;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use flate2::bufread::MultiGzDecoder;
 use rustix::fs::{XattrFlags, lsetxattr};
@@ -26,6 +26,7 @@ use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
 use super::apply::{Limits, apply, with_entry};
+use super::collect::lock_unused;
 use super::read_ahead::ReadAhead;
 use super::{EMPTY, LAYERS, Store, TMP, file_name, lock_shared};
 use crate::manifest::Digesting;
@@ -39,6 +40,9 @@ const MAX_EXPANSION: u64 = 100;
 const EXPANSION_ALLOWANCE: u64 = 4 << 30;
 /// The pause between two syncs while a layer is unpacked.
 const SYNC_PAUSE: Duration = Duration::from_millis(100);
+/// How long to wait for another process to unpack a layer.
+const CLAIM_WAIT: Duration = Duration::from_mins(2);
+const CLAIM_POLL: Duration = Duration::from_millis(20);
 
 /// `layer.json`.
 #[derive(Debug, Serialize, Deserialize)]
@@ -171,6 +175,10 @@ impl Store {
         let _cancel_on_drop = cancelled.clone().drop_guard();
         blocking(move || {
             let fault = |error| UnpackError::Store(store.fault(error));
+            let _claim = store.claim(&layer, &cancelled).map_err(fault)?;
+            if store.is_unpacked(&layer.chain_id).map_err(fault)? {
+                return Ok(());
+            }
             let dir = store.dir.join(TMP).join(Uuid::new_v4().to_string());
             let created =
                 store.lock().and_then(|_lock| fs::create_dir(&dir).and_then(|()| lock_shared(&dir)));
@@ -181,6 +189,27 @@ impl Store {
             committed.and(files::remove(&dir).map_err(|removal| fault(removal.source)))
         })
         .await
+    }
+
+    /// Waits while another process that shares the store unpacks the layer, and then keeps others waiting.
+    ///
+    /// `None`: that process takes too long, and may be stopped. Unpacking twice is safe.
+    fn claim(&self, layer: &Layer, cancelled: &CancellationToken) -> io::Result<Option<File>> {
+        // With the blob in the name, an image that only claims to have this layer delays nobody.
+        let name = [&layer.blob.digest, &layer.chain_id]
+            .map(|digest| format!("{:.80}", file_name(digest)))
+            .join("+");
+        let path = self.dir.join(TMP).join(name);
+        let until = Instant::now() + CLAIM_WAIT;
+        while !cancelled.is_cancelled() && Instant::now() < until {
+            // A collection removes the directory once nobody holds it.
+            fs::create_dir_all(&path)?;
+            if let Some(claim) = lock_unused(&path)? {
+                return Ok(Some(claim));
+            }
+            thread::sleep(CLAIM_POLL);
+        }
+        Ok(None)
     }
 
     /// Writes a layer's files into `dir`, and returns their size.

@@ -1,5 +1,6 @@
 //! Shows a running build on standard error: its log, or only its progress.
 
+use std::collections::BTreeMap;
 use std::convert::Infallible;
 
 use indicatif::{ProgressBar, ProgressStyle};
@@ -7,12 +8,14 @@ use parking_lot::Mutex;
 use sandkeeper_cli_base::output::{BAR_EVERY, PROGRESS_AFTER, PROGRESS_EVERY, note};
 use sandkeeper_client::text::escape_line;
 use sandkeeper_client::v1::{BuildLogEntry, BuildLogKind};
+use sandkeeper_gateway::builtin::STEP_COMMENT;
 use tokio::time::{Instant, sleep};
 
 use crate::cmd::image::view;
 
 /// The most characters in a line of progress.
 const STATUS_WIDTH: usize = 120;
+const STORING: &str = "storing the image";
 
 /// What is shown besides warnings.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -31,6 +34,8 @@ pub struct Report {
     /// Hidden unless progress is shown on a terminal. Dropping it clears its line.
     bar: ProgressBar,
     status: Mutex<Status>,
+    /// The names of steps, by the line of the Dockerfile from which each applies.
+    titles: BTreeMap<u32, String>,
     /// The cluster bounds the size of a log.
     log: Mutex<Vec<String>>,
 }
@@ -41,7 +46,21 @@ impl Report {
         if let Ok(style) = ProgressStyle::with_template("{spinner} {elapsed_precise} {wide_msg}") {
             bar.set_style(style);
         }
-        Self { detail, bar, status: Mutex::new(Status::new()), log: Mutex::default() }
+        Self {
+            detail,
+            bar,
+            status: Mutex::new(Status::new()),
+            titles: BTreeMap::new(),
+            log: Mutex::default(),
+        }
+    }
+
+    /// Shows the names that a built-in Dockerfile gives its steps, instead of their instructions.
+    pub fn with_titles(self, dockerfile: &str) -> Self {
+        let titles = (1..).zip(dockerfile.lines());
+        let titles =
+            titles.filter_map(|(number, line)| Some((number, line.strip_prefix(STEP_COMMENT)?.to_owned())));
+        Self { titles: titles.collect(), ..self }
     }
 
     pub fn detail(&self) -> Detail {
@@ -62,10 +81,18 @@ impl Report {
             Detail::Progress => line.trim_start().starts_with("warning: "),
             Detail::Log => true,
         };
-        if is_shown {
+        let is_step = matches!(entry.kind(), BuildLogKind::Step | BuildLogKind::CachedStep);
+        let title = self.titles.range(..=entry.line).next_back().filter(|_| is_step);
+        let mut status = self.status.lock();
+        if let Some((_, title)) = title {
+            status.update(entry.kind(), &line);
+            if status.name(title) && is_shown {
+                self.note(&status.line());
+            }
+        } else if is_shown {
             self.note(&line);
         } else {
-            self.status.lock().update(entry.kind(), &line);
+            status.update(entry.kind(), &line);
         }
         self.log.lock().push(line);
     }
@@ -102,6 +129,8 @@ impl Report {
 struct Status {
     /// Such as `[2/5] `. Empty before the first step.
     step: String,
+    /// The step's name, if it has one.
+    title: String,
     /// The step's instruction, or its latest output.
     activity: String,
     /// When the next line is printed, without a terminal.
@@ -111,7 +140,7 @@ struct Status {
 impl Status {
     fn new() -> Self {
         let due = Instant::now() + PROGRESS_AFTER;
-        Self { step: String::new(), activity: "starting the build".to_owned(), due }
+        Self { step: String::new(), title: String::new(), activity: "starting the build".to_owned(), due }
     }
 
     fn update(&mut self, kind: BuildLogKind, mut line: &str) {
@@ -121,12 +150,22 @@ impl Status {
             self.step = format!("{number}] ");
             // The log has no entry for the upload that follows the last step.
             let is_last = number.trim_start_matches('[').split_once('/').is_some_and(|(at, all)| at == all);
-            line = if is_last && !instruction.starts_with("RUN") { "storing the image" } else { instruction };
+            line = if is_last && !instruction.starts_with("RUN") { STORING } else { instruction };
             self.due = Instant::now() + PROGRESS_AFTER;
         }
         if !line.trim().is_empty() {
             line.trim().clone_into(&mut self.activity);
         }
+    }
+
+    /// Names the step that has just begun, and returns whether the one before had another name.
+    fn name(&mut self, title: &str) -> bool {
+        if self.activity == STORING {
+            self.title = String::new();
+            return true;
+        }
+        self.activity.clear();
+        std::mem::replace(&mut self.title, title.to_owned()) != title
     }
 
     fn take_due(&mut self) -> bool {
@@ -138,13 +177,30 @@ impl Status {
     }
 
     fn line(&self) -> String {
-        escape_line(&format!("{}{}", self.step, self.activity)).chars().take(STATUS_WIDTH).collect()
+        let Self { step, title, activity, .. } = self;
+        let separator = if title.is_empty() || activity.is_empty() { "" } else { ": " };
+        escape_line(&format!("{step}{title}{separator}{activity}")).chars().take(STATUS_WIDTH).collect()
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn a_named_step_is_shown_by_its_name() {
+        let report =
+            Report::new(Detail::Progress).with_titles("FROM a\n# Step: Compiling\nRUN make\nUSER app\n");
+        let show = |kind: BuildLogKind, line, text: &str| {
+            report.push(&BuildLogEntry { kind: kind.into(), line, text: text.to_owned(), time: 0 });
+            report.status.lock().line()
+        };
+        assert_eq!(show(BuildLogKind::Step, 1, "[1/3] FROM a"), "[1/3] FROM a");
+        assert_eq!(show(BuildLogKind::Step, 3, "[2/3] RUN make"), "[2/3] Compiling");
+        assert_eq!(show(BuildLogKind::Output, 3, "cc main.c"), "[2/3] Compiling: cc main.c");
+        assert_eq!(show(BuildLogKind::Step, 4, "[3/3] USER app"), "[3/3] storing the image");
+        assert_eq!(report.into_log()[1], "[2/3] RUN make");
+    }
 
     #[tokio::test(start_paused = true)]
     async fn only_slow_steps_are_printed_with_their_latest_output() {
