@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import json
 import posixpath
 import shlex
+import shutil
 import tempfile
 from collections import defaultdict
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping, Sequence
+from fnmatch import fnmatch
 from functools import cached_property
 from pathlib import Path, PurePosixPath
 from typing import Any
@@ -23,6 +26,7 @@ from harbor.environments.options import EnvironmentOptions
 from harbor.environments.tar_transfer import extract_dir
 from harbor.models.task.config import NetworkMode, NetworkPolicy
 from harbor.utils.env import is_env_template, is_sensitive_env_key
+from harbor.utils.path_filter import filter_paths_by_patterns
 
 from ._evals import cli, compose, container, launch, plain
 from ._evals.cache import Cache
@@ -237,6 +241,66 @@ class Environment(ComposeServiceOpsMixin, BaseEnvironment):
     async def download_dir(self, source_dir: str, target_dir: Path | str) -> None:
         await self._files.download_dir(source_dir, target_dir)
 
+    def _is_log(self, path: str) -> bool:
+        """Whether Docker would mount the path from this machine, so that it outlasts the container."""
+        return any(PurePosixPath(path).is_relative_to(target) for target in self._mount_targets())
+
+    async def is_dir(self, path: str, user: str | int | None = None) -> bool:
+        if self._is_log(path) and isinstance(self._files, _Services):
+            return (await self._sandbox.exec(["test", "-d", path], user="0")).code == 0
+        return bool(await super().is_dir(path, user))
+
+    async def download_dir_filtered(
+        self,
+        *,
+        source_dir: str,
+        target_dir: Path | str,
+        include: Sequence[str] | None = None,
+        exclude: Sequence[str] | None = None,
+        protect: Sequence[str] | None = None,
+    ) -> None:
+        def is_wanted(name: str) -> bool:
+            return name in (protect or ()) or bool(
+                filter_paths_by_patterns([name], include=include, exclude=exclude)
+            )
+
+        try:
+            await super().download_dir_filtered(
+                source_dir=source_dir,
+                target_dir=target_dir,
+                include=include,
+                exclude=exclude,
+                protect=protect,
+            )
+        except (RuntimeError, cli.SandkeeperError):
+            if not self._is_log(source_dir):
+                raise
+            await self._download_selected(source_dir, Path(target_dir), is_wanted)
+
+    async def download_dir_with_exclusions(
+        self, *, source_dir: str, target_dir: Path | str, exclude: list[str]
+    ) -> None:
+        def is_wanted(name: str) -> bool:
+            """As with `tar --exclude`, a pattern may match any run of a path's parts."""
+            parts = [".", *name.split("/")]
+            runs = ["/".join(parts[i:j]) for j in range(2, len(parts) + 1) for i in range(j)]
+            return not any(fnmatch(run, pattern) for run in runs for pattern in exclude)
+
+        try:
+            await super().download_dir_with_exclusions(
+                source_dir=source_dir, target_dir=target_dir, exclude=exclude
+            )
+        except (RuntimeError, cli.SandkeeperError):
+            if not self._is_log(source_dir):
+                raise
+            await self._download_selected(source_dir, Path(target_dir), is_wanted)
+
+    async def _download_selected(self, source: str, target: Path, is_wanted: Callable[[str], bool]) -> None:
+        """Harbor selects files with commands, which need a running container. This selects them here."""
+        with tempfile.TemporaryDirectory() as staged:
+            await self.download_dir(source, staged)
+            await asyncio.to_thread(_move_selected, Path(staged), target, is_wanted)
+
     def _compose_service_transport(self, service: str | None) -> _Services:
         if not isinstance(files := self._files, _Services):
             raise self._compose_unsupported(service)
@@ -258,8 +322,16 @@ class _Files:
         Path(target).parent.mkdir(parents=True, exist_ok=True)
         # A failed download must leave no file.
         with tempfile.TemporaryDirectory(dir=Path(target).parent) as directory:
-            with (partial := Path(directory, "partial")).open("wb") as content:
-                await self._sandbox.read_file(source, content)
+            partial = Path(directory, "partial")
+            try:
+                with partial.open("wb") as content:
+                    await self._sandbox.read_file(source, content)
+            except cli.SandkeeperError as error:
+                partial.unlink()
+                with contextlib.suppress(cli.SandkeeperError):
+                    await self._sandbox.copy_file(source, partial)
+                if partial.is_symlink() or not partial.is_file():
+                    raise error
             partial.replace(target)
 
     async def download_dir(self, source: str, target: Path | str) -> None:
@@ -273,6 +345,8 @@ class _Files:
 class _Services(DinDComposeOps):
     """Harbor's operations on the services in the sandbox."""
 
+    # The main service mounts its logs from the sandbox, where they outlast it.
+    _SELF_BIND_LOG_DIRS = True
     _CP_FILE_TIMEOUT_SEC = _CP_DIR_TIMEOUT_SEC = 600
 
     def __init__(self, environment: Environment) -> None:
@@ -327,6 +401,14 @@ class _Services(DinDComposeOps):
 
     async def _fetch_dir_from_host(self, host_dir: str, target_dir: Path | str) -> None:
         await self._host.download_dir(host_dir, target_dir)
+
+
+def _move_selected(source: Path, target: Path, is_wanted: Callable[[str], bool]) -> None:
+    for file in sorted(source.rglob("*")):
+        name = file.relative_to(source)
+        if file.is_file() and not file.is_symlink() and is_wanted(name.as_posix()):
+            (target / name).parent.mkdir(parents=True, exist_ok=True)
+            shutil.move(file, target / name)
 
 
 def _exec_result(result: cli.Result, timeout: int | None) -> ExecResult:

@@ -77,6 +77,10 @@ class Environment(SandboxEnvironment):
     def config_files(cls) -> list[str]:
         return ["compose.yaml", "compose.yml", "docker-compose.yaml", "docker-compose.yml", "Dockerfile"]
 
+    def default_polling_interval(self) -> float:
+        """As in Inspect's Docker provider."""
+        return 0.2
+
     @classmethod
     def config_deserialize(cls, config: dict[str, object]) -> ComposeConfig:
         return ComposeConfig.model_validate(config)

@@ -59,6 +59,10 @@ async def up(
         # Virtual machines, older agents and older control nodes mount no images.
         mounts = {}
         await sandbox.start(spec)
+    await sandbox.warn_of_caps(
+        without_cpu=[name for name, service in services.items() if not limits(service)[0]],
+        without_memory=[name for name, service in services.items() if not int(limits(service)[1])],
+    )
 
     loaded = {image: await docker_images.add(sandbox, image, mounts.get(image), cache) for image in wanted}
     for name, service in services.items():

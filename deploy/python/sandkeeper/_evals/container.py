@@ -91,6 +91,10 @@ async def up(
     elif service.platform not in (None, f"linux/{config['Architecture']}"):
         await sandbox.discard()
         raise NeedsDocker(f"its image is not for {service.platform}")
+    await sandbox.warn_of_caps(
+        without_cpu=[] if spec.get("cpu") else [service.name],
+        without_memory=[] if spec.get("memory") else [service.name],
+    )
     env = {"HOME": home} if config.get("SetsHome") else {}
     container = Container(sandbox, config.get("User") or None, env, is_isolated)
     try:

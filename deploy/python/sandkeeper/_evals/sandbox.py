@@ -85,6 +85,22 @@ class Sandbox:
             created.check_create(action)
             (await cli.run("wait", self.name, _START_DEADLINE)).check(f"start {self.name}", cli.NotStarted)
 
+    async def warn_of_caps(self, without_cpu: Sequence[str], without_memory: Sequence[str]) -> None:
+        """Warn if the sandbox limits services that Docker would not, because that can fail a trial."""
+        limits = (("cpu", "cpu_millis", without_cpu), ("memory", "memory_bytes", without_memory))
+        unlimited = [(key, field, names) for key, field, names in limits if names and key not in _overrides()]
+        if not unlimited:
+            return
+        found = (await cli.run("get", self.name, "-ojson", cli.DEADLINE)).check(f"read {self.name}")
+        resources = json.loads(found)["sandbox"].get("resources") or {}
+        for key, field, names in unlimited:
+            if amount := int(resources.get(field) or 0):
+                size = f"{amount / 1000:g} CPUs" if key == "cpu" else f"{amount >> 20} MiB of memory"
+                _report_once(
+                    f"Docker would not limit the {key} of {', '.join(names)}, but the sandbox has {size} "
+                    f'for all services. Set limits in the task, or "{key}" in SANDKEEPER_EVAL_SANDBOX.'
+                )
+
     def _renew(self, ttl: int) -> None:
         while not self._released.wait(ttl / 10):
             with self._updating:
@@ -225,10 +241,21 @@ class Sandbox:
         command = ["files", "read", "--user=0", _COPY_DEADLINE, f"{self.name}:{path}"]
         (await cli.run(*command, stdout=content)).check(f"read {path}")
 
+    async def copy_file(self, path: str, target: Path) -> None:
+        """Unlike `read_file`, this follows no link, and also works after the main command has ended."""
+        command = ["cp", "--allow-changes", _COPY_DEADLINE, f"{self.name}:{path}", str(target.absolute())]
+        (await cli.run(*command)).check(f"read {path}")
+
     async def read_directory(self, path: str, archive: IO[bytes]) -> None:
-        """Write the directory's contents as a tar archive."""
-        command = ["cp", _COPY_DEADLINE, f"{self.name}:{path}/.", "-"]
+        """Write the directory's contents as a tar archive. Its files may change meanwhile."""
+        command = ["cp", "--allow-changes", _COPY_DEADLINE, f"{self.name}:{path}/.", "-"]
         (await cli.run(*command, stdout=archive)).check(f"read {path}")
+
+
+def _report_once(message: str) -> None:
+    if message not in _reported:
+        _reported.add(message)
+        _logger.warning(message)
 
 
 def _report_waiting(reason: str) -> None:

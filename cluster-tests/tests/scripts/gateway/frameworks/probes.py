@@ -7,7 +7,9 @@ Each directory has a task's files, and groups of probes in groups.txt. The resul
 
 import asyncio
 import json
+import logging.handlers
 import os
+import shutil
 import sys
 import uuid
 from pathlib import Path
@@ -74,7 +76,7 @@ SCRIPTS = {
         "held output": "sleep 600 & echo returned",
     },
 }
-GROUPS = {group: {} for group in [*SCRIPTS, "inspect", "harbor", "ending"]}
+GROUPS = {group: {} for group in [*SCRIPTS, "inspect", "harbor", "logs", "ending"]}
 
 
 def probe(group):
@@ -252,6 +254,39 @@ async def log_directories(box):
     return await box.sh("stat -c '%n %a %U' /logs/*")
 
 
+async def logs(box, name):
+    """The agent's logs as a trial gets them: all, and without those that a pattern excludes."""
+    whole, filtered = Path(f"logs-{name}").absolute(), Path(f"filtered-{name}").absolute()
+    if box.environment.capabilities.mounted:
+        # A trial reads the mount, which is in the daemon's sandbox.
+        mount = f"reference:{Path('trial').absolute()}/."
+        copy = await asyncio.create_subprocess_exec(
+            os.environ["SANDKEEPER_TEST_BINARY"], "cp", "--allow-changes", mount, whole
+        )
+        assert await copy.wait() == 0
+        shutil.copytree(whole, filtered, ignore=shutil.ignore_patterns("*.db"))
+    else:
+        await box.environment.download_dir("/logs/agent", whole)
+        await box.environment.download_dir_filtered(
+            source_dir="/logs/agent", target_dir=filtered, exclude=["*.db"]
+        )
+    names = [sorted(file.name for file in directory.iterdir()) for directory in (whole, filtered)]
+    return [*names, (whole / "steps").read_text()]
+
+
+@probe("logs")
+async def logs_while_they_change_and_after_the_end(box):
+    writer = "while :; do echo x 1<>state.db; sleep 0.005; done"
+    await box.sh(
+        f"cd /logs/agent; echo one >steps; head -c 20000000 /dev/zero >state.db; sh -c '{writer}' {QUIET} &"
+    )
+    changing = await logs(box, "changing")
+    await outcome(box.sh("echo two >>/logs/agent/steps; sleep 600", timeout=3))
+    timed_out = await logs(box, "timed-out")
+    await outcome(box.sh("echo three >>/logs/agent/steps; touch /stop; sleep 30"))
+    return [changing, timed_out, await logs(box, "ended")]
+
+
 @probe("harbor")
 async def name_of_the_service(box):
     return await box.sh(f"httpd -p 8080 -h /etc {QUIET}; wget -qO- http://main:8080/passwd | head -1")
@@ -345,10 +380,14 @@ async def harbor(provider, groups):
 
 if __name__ == "__main__":
     framework, provider, *directories = sys.argv[1:]
+    warnings = logging.handlers.BufferingHandler(10_000)
+    logging.getLogger("sandkeeper").addHandler(warnings)
     for directory in directories:
         os.chdir(directory)
         groups = Path("groups.txt").read_text().split()
+        warnings.buffer.clear()
         results = (
             inspect(provider, groups) if framework == "inspect" else asyncio.run(harbor(provider, groups))
         )
         Path("results.json").write_text(json.dumps(results, indent=1))
+        Path("warnings.json").write_text(json.dumps([record.getMessage() for record in warnings.buffer]))

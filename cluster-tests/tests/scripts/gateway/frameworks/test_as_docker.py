@@ -88,6 +88,7 @@ TASKS = {
     "disabled-check": Task(
         "HEALTHCHECK --interval=1s CMD false\n", {"healthcheck": {"disable": True}}, groups=""
     ),
+    "logs": Task(service={"command": ["sh", "-c", "until [ -e /stop ]; do sleep 0.2; done"]}, groups="LOGS"),
     "exits": Task(CHECK, {"command": ["sh", "-c", "exit 3"], "entrypoint": ["env"]}, groups=""),
 }
 STARTS = {("inspect", "exits"): False, ("harbor", "exits"): False, ("harbor", "unhealthy"): False}
@@ -151,6 +152,7 @@ def observed(framework, reference, wheel, tmp_path_factory):
     for side, (provider, more, env) in sides.items():
         for name, task in TASKS.items():
             groups = task.groups.replace("FRAMEWORK", framework)
+            groups = groups.replace("LOGS", "logs" if framework == "harbor" else "")
             write_files(homes[side] / name, {**files(framework, task, more), "groups.txt": groups})
         env = variables("common", homes[side]) | wheel | OFFLINE | HOST | env
         command = ["python", PROBES, framework, provider, *(homes[side] / name for name in TASKS)]
@@ -172,6 +174,8 @@ def test_a_task_observes_the_same(framework, observed, name):
         # A bug of Compose 2.26 fails the reference: `up --wait` reports "has no healthcheck configured".
         expected = {"started": True}
     assert expected["started"] == STARTS.get((framework, name), True)
+    if (framework, name) == ("harbor", "logs"):
+        assert expected["logs while they change and after the end"][2][2] == "one\ntwo\nthree\n"
     if name == "everything":
         # A broken probe would raise the same error on all sides.
         errors = {probe for probe, result in expected.items() if isinstance(result, str)}
@@ -183,6 +187,15 @@ def test_a_task_observes_the_same(framework, observed, name):
         if found.get(probe) != value
     ]
     assert not differences, "\n".join(differences)
+
+
+@pytest.mark.parametrize("name", ["everything", "compose"])
+def test_a_limit_that_docker_lacks_is_announced(observed, name):
+    """Only the sandbox that runs Docker has a limit of its own, and only `compose` sets the service's."""
+    for side, home in observed.items():
+        warnings = json.loads((home / name / "warnings.json").read_text())
+        is_capped = (side, name) == ("with-docker", "everything")
+        assert any("would not limit the memory" in text for text in warnings) == is_capped, (side, warnings)
 
 
 # Lines of a service, and whether the adapters read them without Compose.
