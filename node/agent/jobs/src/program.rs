@@ -109,6 +109,7 @@ pub(super) fn tool_limits(time: Option<prost_types::Duration>, memory: u64, outp
         processes: TOOL_PROCESSES,
         file_size: None,
         output: Some(output),
+        unlimited_stderr: false,
     }
 }
 

@@ -27,6 +27,7 @@ pub(super) fn limits(task: &v1::JobTask, memory: u64) -> Limits {
         processes: task.process_limit.into(),
         file_size: set(task.file_size_limit),
         output: set(task.max_output),
+        unlimited_stderr: task.unlimited_stderr,
     }
 }
 

@@ -43,11 +43,13 @@ pub struct Rule {
     /// Some test gets one of these.
     pub required: Verdicts,
     pub score: Option<RangeInclusive<f64>>,
+    /// Overrides `permitted` in [`Expectation::timed_tests`].
+    pub sets_time: Option<bool>,
 }
 
 impl Rule {
     pub fn new(permitted: Verdicts, required: Verdicts) -> Self {
-        Self { scope: None, permitted, required, score: None }
+        Self { scope: None, permitted, required, score: None, sets_time: None }
     }
 
     fn holds(&self, result: &v1::JobResult, tests: &[String], expected: &Expectation) -> bool {
@@ -92,6 +94,23 @@ impl Expectation {
     pub fn bounds_time(&self) -> bool {
         self.sets_time
             .unwrap_or(self.rules.iter().any(|rule| rule.scope.is_none() && rule.permitted & TIME == 0))
+    }
+
+    /// If only its time on some tests counts for a derived limit, the indexes of those.
+    pub fn timed_tests(&self, tests: &[String]) -> Vec<usize> {
+        let is_timed = |rule: &&Rule| rule.sets_time.or(self.sets_time).unwrap_or(rule.permitted & TIME == 0);
+        let rules = self.rules.iter().filter(is_timed).filter(|_| !self.bounds_time());
+        let scopes: Vec<_> = rules.filter_map(|rule| rule.scope.as_ref()).collect();
+        (0..tests.len())
+            .filter(|index| !self.is_untimed(&tests[*index]))
+            .filter(|index| scopes.iter().any(|scope| scope.is_match(tests[*index].as_bytes())))
+            .collect()
+    }
+
+    /// Whether a rule leaves this test out of a derived limit.
+    pub fn is_untimed(&self, test: &str) -> bool {
+        let rules = self.rules.iter().filter(|rule| rule.sets_time == Some(false));
+        rules.filter_map(|rule| rule.scope.as_ref()).any(|scope| scope.is_match(test.as_bytes()))
     }
 
     /// Whether a result is right enough for its time to count.

@@ -9,8 +9,10 @@ use crate::expectation::Expectation;
 use crate::grading::Grading;
 use crate::source::Source;
 
-/// The most cases of a job.
+/// The most distinct tests of a job.
 pub const MAX_TESTS: usize = 1000;
+/// The most tests if each link counts.
+pub(crate) const MAX_LINKED_TESTS: usize = 5000;
 /// The most languages with included files.
 pub(crate) const MAX_LANGUAGES: usize = 64;
 /// Keeps sums of points finite.
@@ -31,6 +33,8 @@ pub struct Problem {
     pub merges_copies: bool,
     /// Its judge runs Python with PyPy.
     pub prefers_pypy: bool,
+    /// See [`Source::cpp_standard`].
+    pub cpp_standard: Option<u8>,
     /// The languages of solutions. Without any, all are permitted.
     pub languages: Vec<String>,
     /// The package's own.

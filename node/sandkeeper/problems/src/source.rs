@@ -25,6 +25,8 @@ pub struct Source {
     pub main_file: Option<String>,
     /// If it is in Python, its judge runs it with PyPy.
     pub prefers_pypy: bool,
+    /// If it is in C++, its judge compiles it with this standard, such as 23.
+    pub cpp_standard: Option<u8>,
 }
 
 impl Source {

@@ -15,7 +15,7 @@ use crate::text;
 pub(crate) const MAX_ENTRIES: usize = 100_000;
 pub(crate) const MAX_DEPTH: usize = 16;
 /// How often a path with a link is resolved, which is slow. A linked test needs about five.
-const MAX_FOLLOWED: usize = 10_000;
+const MAX_FOLLOWED: usize = 50_000;
 /// The size limits of a file with settings, and of all settings with what their constants and aliases add.
 pub(crate) const MAX_SETTINGS_BYTES: u64 = 1 << 20;
 const MAX_ALL_SETTINGS_BYTES: usize = 8 << 20;

@@ -39,6 +39,7 @@ fn the_installed_template_judges_a_contest() {
         work.cluster.cli("template update judge --warm-min 1").await;
         every_language_runs(&work).await;
         old_code_and_several_files_compile(&work).await;
+        a_package_gets_the_standard_of_its_judge(&work).await;
         habits_get_their_verdicts(&work).await;
         a_language_can_be_added(&work).await;
         compile_errors_are_shown(&work).await;
@@ -55,6 +56,15 @@ fn solution(work: &Workspace, extension: &str, behavior: &str) -> String {
     let name = format!("{behavior}.{extension}");
     work.write(&name, source.replace("BEHAVIOR", behavior));
     name
+}
+
+async fn a_package_gets_the_standard_of_its_judge(work: &Workspace) {
+    let program = "#include <cstdio>\n#include <string>\nint main() { printf(\"%d\", std::string(\"ab\").contains('b')); }";
+    work.write("new/problem.yaml", "limits: {memory: 256, time_limit: 10}");
+    work.write("new/data/secret/1.in", "");
+    work.write("new/data/secret/1.ans", "1");
+    work.write("new.cpp", program);
+    work.expect("--problem new new.cpp", "accepted").await;
 }
 
 async fn old_code_and_several_files_compile(work: &Workspace) {

@@ -163,3 +163,62 @@ fn a_packages_python_runs_with_pypy_if_the_image_has_it() {
         }
     });
 }
+
+#[test]
+#[ignore = "needs root, crun and busybox"]
+fn links_do_not_count_as_tests_and_a_legacy_package_ignores_standard_error() {
+    alone(async || {
+        let work = workspace().await;
+        work.write("p/problem.yaml", "limits: {memory: 64, time_limit: 30, output: 1}");
+        work.write("p/submissions/accepted/a.sh", "head -c 2000000 /dev/zero >&2; cat");
+        work.write("p/submissions/wrong_answer/b.sh", "grep -vx 2 || echo wrong");
+        for file in ["1.in", "1.ans", "2.in", "2.ans"] {
+            work.write(&format!("p/data/sample/{file}"), &file[..1]);
+        }
+        std::fs::create_dir(work.path("p/data/secret")).unwrap();
+        for (number, extension) in (0..4998).flat_map(|number| [(number, "in"), (number, "ans")]) {
+            let link = work.path(&format!("p/data/secret/{number}.{extension}"));
+            symlink(format!("../sample/{}.{extension}", 1 + number % 2), link).unwrap();
+        }
+        let ended = work.judge("--problem p").await;
+        assert!(ended.code == Some(0) && ended.stdout.contains("2500 of 5000"), "{ended:?}");
+
+        work.write(
+            "p/problem.yaml",
+            "problem_format_version: 2025-09\nlimits: {memory: 64, time_limit: 30, output: 1}",
+        );
+        work.expect("--problem p p/submissions/accepted/a.sh", "output_limit").await;
+        work.write("p/data/secret/more.in", "");
+        work.write("p/data/secret/more.ans", "");
+        assert!(work.judge("--problem p").await.stderr.contains("exceeds the limit of 5000 tests"));
+    });
+}
+
+#[test]
+#[ignore = "needs root, crun and busybox"]
+fn a_rule_for_one_group_bounds_the_time_limit() {
+    alone(async || {
+        let work = workspace().await;
+        // It takes 1.5 s of CPU time for the small test, and never ends on the large one.
+        let slow =
+            "read n; while [ $n = 3 ] || { [ $n = 2 ] && [ $(cut -d' ' -f14 /proc/$$/stat) -lt 150 ]; }; do
+            i=0; while [ $((i += 1)) -lt 5000 ]; do :; done; done; echo $n";
+        for (name, content) in [
+            ("problem.yaml", "problem_format_version: 2025-09\nlimits: {memory: 64}"),
+            ("submissions/accepted/a.sh", "cat"),
+            ("submissions/rejected/slow.sh", slow),
+            ("submissions/submissions.yaml", "rejected/slow.sh: {secret/small: {permitted: [AC]}}"),
+        ] {
+            work.write(&format!("p/{name}"), content);
+        }
+        for (number, test) in (1..).zip(["sample", "secret/small", "secret/large"]) {
+            work.write(&format!("p/data/{test}/1.in"), format!("{number}\n"));
+            work.write(&format!("p/data/{test}/1.ans"), format!("{number}\n"));
+        }
+        let ended = work.judge("--problem p").await;
+        assert!(
+            ended.code == Some(0) && ended.stderr.contains("because rejected/slow.sh takes"),
+            "{ended:?}"
+        );
+    });
+}

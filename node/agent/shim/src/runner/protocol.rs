@@ -107,6 +107,9 @@ pub struct Limits {
     pub processes: u64,
     pub file_size: Option<u64>,
     pub output: Option<u64>,
+    /// Standard error does not count towards `output`.
+    #[serde(default)]
+    pub unlimited_stderr: bool,
 }
 
 impl Limits {

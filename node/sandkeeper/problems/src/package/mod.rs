@@ -14,7 +14,7 @@ use std::path::Path;
 
 use anyhow::{Context as _, Result, bail, ensure};
 
-use crate::problem::{MAX_TESTS, Problem};
+use crate::problem::Problem;
 use crate::tree::Tree;
 
 /// Reads a directory or a zip archive. An archive is unpacked into the empty directory `scratch`.
@@ -37,7 +37,7 @@ pub fn read(path: &Path, scratch: &Path) -> Result<Problem> {
             bail!("it has neither problem.yaml nor problem.xml; for a directory of tests, pass --tests");
         };
         let count = problem.tests.len();
-        ensure!((1..=MAX_TESTS).contains(&count), "it has {count} tests, and must have 1 to {MAX_TESTS}");
+        ensure!(count > 0, "it has no tests");
         if let Some(limit) = limit {
             // A link counts as a copy of its file.
             let mut size = 0;

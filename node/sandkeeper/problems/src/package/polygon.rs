@@ -41,6 +41,7 @@ fn interpret(tree: &Tree, root: &Element) -> Result<Problem> {
         |key| Some(judging.get(key)).filter(|name| !["stdin", "stdout"].contains(name)).unwrap_or_default();
     (problem.task.input_file, problem.task.output_file) =
         (file("input-file").into(), file("output-file").into());
+    problem.task.unlimited_stderr = true;
     problem.tests = tests(tree, set)?;
     problem.task.groups = groups(set, &mut problem.tests)?;
 
@@ -167,8 +168,14 @@ fn program(tree: &Tree, asset: &Element) -> Result<Source> {
     Ok(Source {
         language: language(kind),
         prefers_pypy: kind.starts_with("python.pypy"),
+        cpp_standard: cpp_standard(kind),
         ..Source::read_in(tree, source.get("path"))?
     })
+}
+
+/// The standard in a type such as `cpp.g++17` or `cpp.gcc14-64-msys2-g++23`.
+fn cpp_standard(kind: &str) -> Option<u8> {
+    kind.rsplit_once("g++")?.1.get(..2)?.parse().ok()
 }
 
 /// Translates a type such as `cpp.g++17` or `java8`. For others, the extension decides.

@@ -17,7 +17,7 @@ use sandkeeper_agent::images::SavedBlob;
 use sandkeeper_cli_base::human;
 use sandkeeper_cli_base::output::note;
 use sandkeeper_client::v1;
-use sandkeeper_problems::problem::Problem;
+use sandkeeper_problems::problem::{MAX_TESTS, Problem};
 use sandkeeper_problems::text;
 
 /// Tests of this size in all fit into a request, and need no volume store.
@@ -142,7 +142,9 @@ pub fn load(problem: &Problem, convert: bool) -> Result<(Vec<v1::JobCase>, BTree
             earlier.test_id = first as u32 + 1;
             earlier.test_id
         });
-        let mut own = own.iter().map(|stored| data[stored.content].clone());
+        // Older clusters need the data in each case, so only a job that would be too large leaves it out.
+        let is_link = first < cases.len() && problem.tests.len() > MAX_TESTS;
+        let mut own = own.iter().filter(|_| !is_link).map(|stored| data[stored.content].clone());
         cases.push(v1::JobCase {
             stdin: own.next(),
             expected_output: own.next(),
@@ -150,6 +152,8 @@ pub fn load(problem: &Problem, convert: bool) -> Result<(Vec<v1::JobCase>, BTree
             ..test.case.clone()
         });
     }
+    let count = first_cases.len();
+    ensure!(count <= MAX_TESTS, "{count} distinct tests exceed the limit of {MAX_TESTS}");
     Ok((cases, blobs))
 }
 

@@ -1,6 +1,7 @@
 //! Submits jobs, and waits for their results.
 
 use std::cell::{Cell, RefCell};
+use std::collections::{BTreeSet, HashMap};
 use std::time::Duration;
 
 use anyhow::{Context as _, anyhow};
@@ -10,11 +11,11 @@ use sandkeeper_cli_base::error::CliError;
 use sandkeeper_cli_base::interrupt::Interrupt;
 use sandkeeper_cli_base::output::{note, warning, with_steps};
 use sandkeeper_client::v1::{self, JobStatus};
-use sandkeeper_client::{Client, Code};
+use sandkeeper_client::{Client, Code, Reason};
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-use super::plan::{self, Plan};
+use super::plan::{self, Entry, Plan};
 
 /// How many jobs are submitted at once.
 const PARALLEL_JOBS: usize = 8;
@@ -38,20 +39,47 @@ pub async fn judge(
         .iter()
         .filter_map(|&index| Some((index, plan.entries[index].program.as_ref().ok()?)))
         .collect();
-    let mut tasks = programs.into_iter().map(|(index, program)| {
-        let v1::JobProgram { command, files, compile, .. } = program.clone();
-        (
-            index,
-            v1::JobTask {
-                command,
-                files,
-                compile: compile.map(Box::new),
-                cpu_time_limit,
-                ..plan.task.clone()
-            },
-        )
-    });
+    let mut tasks = programs.into_iter().map(|(index, program)| (index, task(plan, program, cpu_time_limit)));
     run_all(context, &plan.sandbox, &mut tasks).await
+}
+
+/// Measures the solutions that must be fast enough on only some tests. The others could take `cpu_time` each.
+pub async fn time_parts<'a>(
+    context: &Context,
+    plan: &'a Plan,
+    cpu_time: Duration,
+) -> Result<Vec<(&'a Entry, Duration)>, CliError> {
+    let cpu_time_limit = Some(cpu_time.try_into().context("invalid time limit")?);
+    let first_cases: HashMap<_, _> = plan.task.links().collect();
+    let parts = plan.entries.iter().enumerate().filter_map(|(index, entry)| {
+        let tests = entry.expected.timed_tests(&plan.tests);
+        let tests: BTreeSet<_> = tests.iter().map(|test| *first_cases.get(test).unwrap_or(test)).collect();
+        Some((index, entry.program.as_ref().ok()?, tests)).filter(|(.., tests)| !tests.is_empty())
+    });
+    let mut tasks = parts.collect::<Vec<_>>().into_iter().map(|(index, program, tests)| {
+        let ungrouped = |test: usize| v1::JobCase { group: String::new(), ..plan.task.cases[test].clone() };
+        let cases = tests.into_iter().map(ungrouped).collect();
+        let whole = task(plan, program, cpu_time_limit);
+        (index, v1::JobTask { cases, groups: Vec::new(), stop_on_failure: false, ..whole })
+    });
+    let mut times = Vec::new();
+    for (index, job) in run_all(context, &plan.sandbox, &mut tasks).await? {
+        let entry = &plan.entries[index];
+        if job.status() == JobStatus::Failed {
+            return Err(anyhow!("cannot measure {}: {}", entry.name, job.reason).into());
+        }
+        // A solution that breaks its rule is reported when it is judged.
+        let cases = job.result.unwrap_or_default().cases;
+        let finished = cases.iter().filter(|case| case.status() != v1::CaseStatus::TimeLimit);
+        let slowest = finished.filter_map(|case| Duration::try_from(case.cpu_time?).ok()).max();
+        times.extend(slowest.map(|time| (entry, time)));
+    }
+    Ok(times)
+}
+
+fn task(plan: &Plan, program: &v1::JobProgram, cpu_time_limit: Option<prost_types::Duration>) -> v1::JobTask {
+    let v1::JobProgram { command, files, compile, .. } = program.clone();
+    v1::JobTask { command, files, compile: compile.map(Box::new), cpu_time_limit, ..plan.task.clone() }
 }
 
 /// Runs one job that is not a solution, in the same image.
@@ -124,7 +152,7 @@ impl Batch<'_> {
 
         // A signal during the submission takes effect after it, when the job's id is known.
         let job = match Box::pin(client.submit_job(request)).await {
-            Err(error) if is_builtin && error.reason() == Some("TEMPLATE_NOT_FOUND") => {
+            Err(error) if is_builtin && error.is(Reason::TemplateNotFound) => {
                 return Err(anyhow!(
                     "{error}\nBuild it with `sandkeeper template install judge`, or name a shared one with \
                  --template NAMESPACE/judge."

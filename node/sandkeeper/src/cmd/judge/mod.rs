@@ -48,6 +48,9 @@ pub async fn run(args: Box<JudgeArgs>, context: &Context) -> Result<(), CliError
             .chain(&mut plan.task.interactor)
             .for_each(|jury| jury.writes_score = None);
     }
+    if plan.task.unlimited_stderr {
+        plan.task.unlimited_stderr = context.client.has_version(versions::PACKAGE_RULES).await?;
+    }
     Box::pin(pypy::choose(context, &mut plan)).await?;
     let (limit, mut jobs) = match plan.time {
         TimeLimit::Fixed(limit) => (limit, Jobs::new()),
@@ -86,11 +89,13 @@ async fn derive_limit(
     let jobs = Box::pin(judge(context, plan, &correct, MEASURING_TIME)).await?;
     let times = jobs.iter().filter_map(|(index, job)| {
         let (entry, result) = (&plan.entries[*index], job.result.as_ref()?);
-        let time = Duration::try_from(result.cpu_time?).ok()?;
+        let timed = plan.tests.iter().zip(&result.cases).filter(|(test, _)| !entry.expected.is_untimed(test));
+        let time = timed.filter_map(|(_, case)| Duration::try_from(case.cpu_time?).ok()).max()?;
         entry.expected.is_measured(result, &plan.tests).then_some((entry, time))
     });
+    let partial_times = Box::pin(jobs::time_parts(context, plan, MEASURING_TIME)).await?;
     // CPython's time would let slow solutions pass, so it counts only if there is no other.
-    let slowest = times.max_by_key(|(entry, time)| (!entry.lacks_pypy, *time));
+    let slowest = times.chain(partial_times).max_by_key(|(entry, time)| (!entry.lacks_pypy, *time));
     let (Entry { name, .. }, slowest) = slowest.with_context(|| {
         if let Some((index, job)) = jobs.iter().find(|(_, job)| job.status() == v1::JobStatus::Failed) {
             return format!("cannot measure {}: {}", plan.entries[*index].name, job.reason);

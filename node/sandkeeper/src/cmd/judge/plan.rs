@@ -108,7 +108,8 @@ pub fn load(args: &JudgeArgs) -> Result<Plan> {
     );
     let is_graded = problem.grading.is_some();
     let mut entries = Vec::new();
-    for Solution { source, expected } in own {
+    for Solution { mut source, expected } in own {
+        source.cpp_standard = source.cpp_standard.or(problem.cpp_standard);
         let programs = match language_of(&source, &languages) {
             Ok(_) => builder.programs(&source, &[]).map_err(|error| format!("{error:#}")),
             Err(_) => Err("its language is not supported, or is ambiguous".to_owned()),
@@ -117,6 +118,7 @@ pub fn load(args: &JudgeArgs) -> Result<Plan> {
     }
     for mut source in given {
         source.prefers_pypy = problem.prefers_pypy && args.language.is_none();
+        source.cpp_standard = problem.cpp_standard;
         let programs = builder.programs(&source, &args.compiler_option)?;
         let accepted = Expectation::new("accepted", Some(Rule::new(ACCEPTED, ACCEPTED)));
         let expected = Expectation { sets_time: Some(false), is_graded, ..accepted };
@@ -132,12 +134,13 @@ pub fn load(args: &JudgeArgs) -> Result<Plan> {
     };
     let task = builder.task()?;
     let grader = problem.grader.as_ref().map(|grader| builder.jury(grader)).transpose()?;
+    let tests: Vec<_> = problem.tests.iter().map(|test| test.name.clone()).collect();
     let is_run = |entry: &&Entry| {
-        entry.is_shown || (matches!(time, TimeLimit::Derived(_)) && entry.expected.bounds_time())
+        let is_timed = entry.expected.bounds_time() || !entry.expected.timed_tests(&tests).is_empty();
+        entry.is_shown || (matches!(time, TimeLimit::Derived(_)) && is_timed)
     };
     let needs_pypy = entries.iter().filter(is_run).any(|entry| entry.with_cpython.is_some());
     let (cases, blobs) = data::load(&problem, !args.binary)?;
-    let tests = problem.tests.into_iter().map(|test| test.name).collect();
     Ok(Plan {
         tests,
         blobs,
@@ -156,6 +159,13 @@ fn given(args: &JudgeArgs, path: &Path, languages: &Languages) -> Result<Source>
         Source { language: args.language.clone(), main_file: args.main_file.clone(), ..Source::read(path)? };
     language_of(&source, languages)?;
     Ok(source)
+}
+
+/// The built-in C++ reads its standard from a variable, so that it can still fall back to older ones.
+fn compile_command(language: &Language, cpp_standard: Option<u8>, options: &[String]) -> Option<Vec<String>> {
+    let command = language.compile_command(options)?;
+    let Some(year) = cpp_standard.filter(|_| language.name == "cpp") else { return Some(command) };
+    Some([vec!["env".to_owned(), format!("CXX_STANDARD={year}")], command].concat())
 }
 
 fn pypy_probe(pypy: &Language) -> v1::JobProgram {
@@ -266,7 +276,7 @@ impl Builder<'_> {
             language.extensions.clone_from(&family.extensions);
         }
         let (files, language) = arrange(source.clone(), &language, included)?;
-        let compile = language.compile_command(options);
+        let compile = compile_command(&language, source.cpp_standard, options);
         ensure!(
             compile.is_some() || options.is_empty(),
             "{} has no compiler; remove --compiler-option",
@@ -293,7 +303,11 @@ impl Builder<'_> {
             )
         } else {
             let (files, language) = arrange(source.clone(), language_of(source, self.languages)?, None)?;
-            (files, language.compile_command(&[]), language.run_command(memory_limit, &[]))
+            (
+                files,
+                compile_command(&language, source.cpp_standard.or(self.problem.cpp_standard), &[]),
+                language.run_command(memory_limit, &[]),
+            )
         };
         let compile = compile.map(|command| v1::JobCompile { time_limit: None, ..self.compile(command) });
         Ok(v1::JobProgram { command, files, compile, memory_limit, ..program.clone() })

@@ -9,7 +9,7 @@ use super::legacy::{self, Changes};
 use super::settings::Settings;
 use crate::grading::Rules;
 use crate::package::warnings::warning;
-use crate::problem::{MAX_TESTS, Test};
+use crate::problem::{MAX_LINKED_TESTS, MAX_TESTS, Test};
 use crate::tree::{base_name, extension};
 
 /// The keys of a test or a directory on which judging does not depend.
@@ -99,7 +99,10 @@ impl Reader<'_> {
     }
 
     fn test(&mut self, stem: &str, inherited: &[String]) -> Result<()> {
-        ensure!(self.data.tests.len() < MAX_TESTS, "{stem}.in exceeds the limit of {MAX_TESTS} tests");
+        ensure!(
+            self.data.tests.len() < MAX_LINKED_TESTS,
+            "{stem}.in exceeds the limit of {MAX_LINKED_TESTS} tests with their links"
+        );
         let tree = self.contents.tree;
         let checker_args = finish(self.contents.settings(&format!("{stem}.yaml"))?, inherited)?;
         self.data.tests.push(Test {

@@ -30,6 +30,8 @@ const DOMJUDGE: &str = "domjudge-problem.ini";
 const MEMORY: u64 = 2 << 30;
 const VALIDATOR_MEMORY: u64 = 1 << 30;
 const VALIDATOR_TIME: Duration = Duration::from_secs(60);
+/// That of problemtools.
+const CPP_STANDARD: u8 = 23;
 const OUTPUT: u64 = 8 << 20;
 const MAX_OUTPUT: u64 = 1 << 30;
 
@@ -56,6 +58,7 @@ pub fn read(tree: &Tree) -> Result<Problem> {
         limits: read_limits(&mut limits, is_legacy)?,
         merges_copies: true,
         prefers_pypy: true,
+        cpp_standard: Some(CPP_STANDARD),
         languages: languages.iter().filter(|code| *code != "all").map(|code| language(code)).collect(),
         ..Problem::default()
     };
@@ -82,6 +85,8 @@ pub fn read(tree: &Tree) -> Result<Problem> {
     let answers = problem.tests.iter().filter_map(|test| Some(test.answer.as_ref()?.metadata().ok()?.len()));
     let enough = answers.max().unwrap_or(0).saturating_mul(2).clamp(OUTPUT, MAX_OUTPUT);
     problem.task.max_output = limits.value("output", mebibytes)?.unwrap_or(enough);
+    // Only the newer formats count standard error as output.
+    problem.task.unlimited_stderr = is_legacy;
     problem.solutions = submissions::read(&contents, !version.starts_with("2025"))?;
     problem.included = read_included(&contents, is_legacy)?;
 

@@ -133,13 +133,14 @@ fn is_scope(entry: &Settings, key: &str) -> bool {
 /// Applies one entry of `submissions.yaml` to the solutions that it matches.
 fn apply(pattern: &str, mut entry: Settings, solutions: &mut [Solution]) -> Result<()> {
     let (code, main_file) = (entry.text("language")?, entry.text("entrypoint")?);
-    let sets_time = entry.text("use_for_time_limit")?;
+    let sets_time = read_sets_time(&mut entry)?;
     let (own, mut scoped) = (Demands::read(&mut entry)?, Vec::new());
     for key in entry.keys() {
         if is_scope(&entry, &key) {
             let mut part = entry.mapping(&key)?;
             scoped.push(Rule {
                 scope: Some(Arc::new(glob(&key)?)),
+                sets_time: read_sets_time(&mut part)?,
                 ..Demands::read(&mut part)?.over(Rule::new(ANY, ANY))
             });
             part.finish("");
@@ -155,11 +156,7 @@ fn apply(pattern: &str, mut entry: Settings, solutions: &mut [Solution]) -> Resu
     for Solution { source, expected } in matched {
         source.language = code.as_deref().map(language).or(source.language.take());
         source.main_file = main_file.clone().or(source.main_file.take());
-        match sets_time.as_deref() {
-            Some("lower") => expected.sets_time = Some(true),
-            Some("false" | "upper") => expected.sets_time = Some(false),
-            _ => {}
-        }
+        expected.sets_time = sets_time.or(expected.sets_time);
         // The name of a directory replaces its default rule. Other patterns add theirs.
         match expected
             .rules
@@ -178,6 +175,14 @@ fn apply(pattern: &str, mut entry: Settings, solutions: &mut [Solution]) -> Resu
         );
     }
     Ok(())
+}
+
+fn read_sets_time(entry: &mut Settings) -> Result<Option<bool>> {
+    Ok(match entry.text("use_for_time_limit")?.as_deref() {
+        Some("lower") => Some(true),
+        Some("false" | "upper") => Some(false),
+        _ => None,
+    })
 }
 
 #[derive(Default, PartialEq)]

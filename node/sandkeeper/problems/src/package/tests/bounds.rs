@@ -71,7 +71,7 @@ fn links_that_multiply_directories_are_bounded() {
     for (level, number) in (0..6).flat_map(|level| (0..9).map(move |number| (level, number))) {
         files.extend(file(&format!("d{level}/{number}"), format!("->../d{}", level + 1)));
     }
-    assert!(error(&files).contains("exceeds the limit of 10000 uses of links"));
+    assert!(error(&files).contains("exceeds the limit of 50000 uses of links"));
 }
 
 #[test]

@@ -130,8 +130,9 @@ impl<'a> Runner<'a> {
                     is_overdue = report.wall_time > limits.wall_time + lost_time;
                 }
             }
-            let copied = copy(sinks)?;
-            piped += copied;
+            let [to_stdout, to_stderr] = copy(sinks)?;
+            let copied = to_stdout + to_stderr;
+            piped += if limits.unlimited_stderr { to_stdout } else { copied };
             if let Some(file) = file {
                 written = file.metadata()?.len().max(written);
             }
@@ -201,14 +202,14 @@ fn wait(socket: &UnixStream, sinks: &[Sink<'_>]) -> io::Result<bool> {
     Ok(!sources[0].revents().is_empty())
 }
 
-/// Reads once from each pipe, and returns the number of bytes.
-fn copy(sinks: &mut [Sink<'_>]) -> io::Result<u64> {
-    let (mut buffer, mut copied) = (vec![0; 64 * 1024], 0);
-    for (pipe, sink) in sinks {
+/// Reads once from each pipe, and returns the number of bytes from each.
+fn copy(sinks: &mut [Sink<'_>]) -> io::Result<[u64; 2]> {
+    let (mut buffer, mut copied) = (vec![0; 64 * 1024], [0; 2]);
+    for ((pipe, sink), copied) in sinks.iter_mut().zip(&mut copied) {
         match pipe.read(&mut buffer) {
             Ok(count) => {
                 sink.write_all(&buffer[..count])?;
-                copied += count as u64;
+                *copied = count as u64;
             }
             Err(error) if error.kind() == ErrorKind::WouldBlock => {}
             Err(error) => return Err(error),
