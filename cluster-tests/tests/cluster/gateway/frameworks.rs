@@ -14,8 +14,10 @@ use test_networks::alone;
 
 use super::harness::{Gateways, Scripts};
 use super::interpreter::harness::Packages;
+use super::laptop::Laptop;
 use crate::builds::harness::{BASE, docker_root, options, pack, start};
 use crate::builds::mirror::Mirror;
+use crate::builds::upstream::{DefaultBase, Upstream};
 use crate::conformance::network::{ALLOWED, FORBIDDEN, World};
 
 const TIME_LIMIT: Duration = Duration::from_mins(20);
@@ -41,6 +43,24 @@ fn the_examples_of_the_guides_work() {
         run(cluster.admin_command("image import --name debian:12").arg(packages.base_image()));
         let scripts = scripts(&cluster, &gateways).await.env("SANDKEEPER_TEST_INSTALL_FLAGS", flags);
         scripts.pytest(&["../frameworks/test_guides.py"]).await;
+    });
+}
+
+#[test]
+#[ignore = "needs root, crun, nft, iproute2, docker-registry, skopeo, jq, debootstrap, libnss-myhostname, Node.js and the frameworks"]
+fn published_clients_pass_their_own_tests() {
+    let base = DefaultBase::download();
+    alone(move || async move {
+        let upstream = base.serve().await;
+        let mut flags = Upstream::network_flags().to_vec();
+        flags.push(format!("--registry-mirror={}", upstream.mirror()));
+        flags.push("--install=base,desktop,judge".to_owned());
+        let mut laptop = Laptop::start(&flags).await;
+        laptop.scripts = laptop.scripts.within(TIME_LIMIT);
+        laptop.scripts.pytest(&["../frameworks/test_clients.py"]).await;
+        laptop.cluster.cli("quota set --public-traffic").await;
+        laptop.scripts.node_test(&["computesdk.mjs"]).await;
+        laptop.stop();
     });
 }
 

@@ -21,3 +21,5 @@ for lock in "$(dirname "$0")"/*.txt; do
     [[ -x $venv/bin/python ]] || uv venv --python 3.12 "$venv"
     uv pip sync --python "$venv" "$lock"
 done
+# Its grader needs only `requests`, while the package depends on PyTorch.
+uv pip install --python "$directory/clients" --no-deps verl==0.10.0
