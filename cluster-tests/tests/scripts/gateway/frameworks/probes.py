@@ -363,6 +363,7 @@ async def harbor(provider, groups):
         session_id=f"probes-{uuid.uuid4().hex}",
         trial_paths=TrialPaths(Path("trial").absolute()),
         task_env_config=TaskConfig.model_validate_toml(Path("task.toml").read_text()).environment,
+        auto_mounting=provider == "docker" and "logs" in groups,
         auto_mounts=[
             {"type": "bind", "source": str(Path("trial").absolute()), "target": path} for path in logs
         ],
