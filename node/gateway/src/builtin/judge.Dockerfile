@@ -1,8 +1,5 @@
 
 # This continues debian.Dockerfile.
-# Step: Installing Node.js
-RUN [ "$PACKAGES" != "$DEFAULT_PACKAGES" ] || /usr/lib/sandkeeper/install-node
-
 # Step: Compiling Go's standard library
 RUN <<'END'
 set -e

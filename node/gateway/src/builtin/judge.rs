@@ -2,12 +2,12 @@
 
 use sandkeeper_client::v1;
 
+/// Node.js is Debian's: with version 24, a program that fits its memory limit but makes much garbage exceeds it.
 pub(super) const PACKAGES: &str = r#"ARG EXTRA_PACKAGES
 # Data sets of programming tasks import these libraries.
-ARG DEFAULT_PACKAGES="ca-certificates curl default-jdk-headless g++ golang-go pypy3 python-is-python3 python3 python3-gmpy2 \
+ARG PACKAGES="default-jdk-headless g++ golang-go nodejs pypy3 python-is-python3 python3 python3-gmpy2 \
 python3-networkx python3-numpy python3-pandas python3-pytest python3-scipy python3-sortedcontainers python3-sympy rustc \
-unzip zstd $EXTRA_PACKAGES"
-ARG PACKAGES=$DEFAULT_PACKAGES
+$EXTRA_PACKAGES"
 # Slim images lack this directory, which Java's packages need.
 RUN mkdir -p /usr/share/man/man1"#;
 pub(super) const INSTRUCTIONS: &str = include_str!("judge.Dockerfile");

@@ -61,19 +61,16 @@ ARG PACKAGES=$DEFAULT_PACKAGES"#;
 /// The start of every template. It installs `PACKAGES`, which `arguments` must declare, on `BASE_IMAGE`.
 fn debian(arguments: &str) -> String {
     let installer = provision::copy("/usr/lib/sandkeeper/apt-install", include_str!("apt-install.sh"));
-    [
-        include_str!("debian.Dockerfile").replace("# @PACKAGES@", &(installer + arguments)).as_str(),
-        &provision::copy("/usr/lib/sandkeeper/node.lock", include_str!("node.lock")),
-        &provision::copy("/usr/lib/sandkeeper/install-node", include_str!("install-node.sh")),
-        "ARG CONDA_MIRROR\n",
-    ]
-    .concat()
+    include_str!("debian.Dockerfile").replace("# @PACKAGES@", &(installer + arguments))
 }
 
 /// The Dockerfile of `base`, with more instructions.
 fn for_e2b(instructions: &str) -> String {
     [
         &debian(BASE_PACKAGES),
+        &provision::copy("/usr/lib/sandkeeper/node.lock", include_str!("node.lock")),
+        &provision::copy("/usr/lib/sandkeeper/install-node", include_str!("install-node.sh")),
+        "ARG CONDA_MIRROR\n",
         &provision::copy("/usr/lib/sandkeeper/pip-records", include_str!("pip-records.sh")),
         include_str!("base.Dockerfile"),
         include_str!("tools.Dockerfile"),

@@ -63,7 +63,7 @@ def test_the_client_of_sandbox_fusion():
     files = {"files": {"in/a": base64.b64encode(b"one").decode()}, "fetch_files": ["b"]}
     copied = run("open('b', 'w').write(open('in/a').read())", "python", **files)
     assert (copied.status, base64.b64decode(copied.files["b"])) == ("Success", b"one")
-    assert run("console.log(parseInt(process.versions.node))", "nodejs").run_result.stdout == "24\n"
+    assert run("console.log(6 * 7)", "nodejs").run_result.stdout == "42\n"
     assert run("def test_it(): assert 1", "pytest").status == "Success"
     assert run("def test_it(): assert 0", "pytest").status == "Failed"
     broken = run("int main() { return }", "cpp")
