@@ -37,14 +37,18 @@ async fn exchange(address: &str, request: &[u8]) -> io::Result<Vec<u8>> {
     Ok(response)
 }
 
-/// Responds with each request once it has ended. An open that the client repeats on another node may leave an empty connection.
+/// Responds with each request once it has ended. An open that the client repeats on another node may leave an empty
+/// connection, which may be reset.
 async fn echo(listener: &TcpListener, connections: usize) {
     let one = async |_| {
         let mut request = Vec::new();
         while request.is_empty() {
             let mut socket = listener.accept().await.unwrap().0;
-            socket.read_to_end(&mut request).await.unwrap();
-            socket.write_all(&request).await.unwrap();
+            let read = socket.read_to_end(&mut request).await;
+            if !request.is_empty() {
+                read.unwrap();
+                socket.write_all(&request).await.unwrap();
+            }
         }
     };
     timeout(LONG, join_all((0..connections).map(one))).await.unwrap();
