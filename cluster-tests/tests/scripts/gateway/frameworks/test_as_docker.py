@@ -148,6 +148,8 @@ def observed(framework, reference, wheel, tmp_path_factory):
         "with-docker": ("sandkeeper", NEEDS_DOCKER, {}),
     }
     homes = {side: tmp_path_factory.mktemp(f"{framework}-{side}") for side in sides}
+    # The daemon mounts the trial's directory from its own host.
+    sandkeeper("exec", "--user=0", "reference", "--", "mkdir", "-p", homes["reference"] / "logs/trial")
     running = []
     for side, (provider, more, env) in sides.items():
         for name, task in TASKS.items():
