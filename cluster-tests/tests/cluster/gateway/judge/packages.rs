@@ -181,7 +181,9 @@ fn links_do_not_count_as_tests_and_a_legacy_package_ignores_standard_error() {
             symlink(format!("../sample/{}.{extension}", 1 + number % 2), link).unwrap();
         }
         let ended = work.judge("--problem p").await;
-        assert!(ended.code == Some(0) && ended.stdout.contains("2500 of 5000"), "{ended:?}");
+        assert!(ended.code == Some(0) && ended.stdout.contains("2 of 2 as expected"), "{ended:?}");
+        let ended = work.judge("--problem p p/submissions/wrong_answer/b.sh").await;
+        assert!(ended.stdout.contains("2500 of 5000"), "{ended:?}");
 
         work.write(
             "p/problem.yaml",
