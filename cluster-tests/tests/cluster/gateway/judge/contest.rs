@@ -64,7 +64,8 @@ async fn a_package_gets_the_standard_of_its_judge(work: &Workspace) {
     work.write("new/data/secret/1.in", "");
     work.write("new/data/secret/1.ans", "1");
     work.write("new.cpp", program);
-    work.expect("--problem new new.cpp", "accepted").await;
+    let ended = work.judge("--problem new new.cpp").await;
+    assert_eq!(ended.code, Some(0), "{ended:?}");
 }
 
 async fn old_code_and_several_files_compile(work: &Workspace) {

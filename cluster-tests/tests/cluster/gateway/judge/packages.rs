@@ -189,7 +189,8 @@ fn links_do_not_count_as_tests_and_a_legacy_package_ignores_standard_error() {
             "p/problem.yaml",
             "problem_format_version: 2025-09\nlimits: {memory: 64, time_limit: 30, output: 1}",
         );
-        work.expect("--problem p p/submissions/accepted/a.sh", "output_limit").await;
+        let ended = work.judge("--problem p p/submissions/accepted/a.sh").await;
+        assert!(ended.stdout.contains("output_limit"), "{ended:?}");
         work.write("p/data/secret/more.in", "");
         work.write("p/data/secret/more.ans", "");
         assert!(work.judge("--problem p").await.stderr.contains("exceeds the limit of 5000 tests"));
