@@ -141,7 +141,7 @@ const ARROWS: [(&str, &[&str]); 32] = [
         ],
     ),
     ("statemachine", &["failpoints", "reasons"]),
-    ("store", &["async", "failpoints"]),
+    ("store", &["async", "failpoints", "transport"]),
     ("supervisor", &["archive", "proto"]),
     ("telemetry", &["proto", "transport"]),
     ("transport", &["pki", "reasons"]),

@@ -13,7 +13,9 @@ use object_store::{GetOptions, GetResultPayload, ObjectMeta, ObjectStore, Object
 use sandkeeper_async::try_blocking;
 use tokio::fs::File;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::sync::OnceCell;
 use tokio::time::timeout;
+use uuid::Uuid;
 
 use crate::buffers::{Buffer, Pool};
 use crate::directory;
@@ -41,6 +43,8 @@ pub(crate) struct Backend {
     pub url: Arc<StoreUrl>,
     pub route: Route,
     pub buffers: Pool,
+    /// Whether the store has conditional writes, once a probe has shown that.
+    has_conditions: Arc<OnceCell<bool>>,
 }
 
 /// How requests reach the store.
@@ -51,6 +55,10 @@ pub(crate) enum Route {
 }
 
 impl Backend {
+    pub fn new(url: Arc<StoreUrl>, route: Route) -> Self {
+        Self { url, route, buffers: Pool::new(), has_conditions: Arc::default() }
+    }
+
     fn client(&self) -> Result<&Arc<dyn ObjectStore>, Error> {
         match &self.route {
             Route::Direct(client) => Ok(client),
@@ -77,6 +85,9 @@ impl Backend {
         if self.exists(name).await? {
             return Ok(false);
         }
+        if !self.has_conditions().await? {
+            return self.put(name, bytes).await.map(|()| true);
+        }
         let path = Path::from(name);
         let write = self.client()?.put_opts(&path, bytes.clone().into(), PutMode::Create.into());
         match self.within_deadline(bytes.len() as u64, write).await? {
@@ -85,6 +96,39 @@ impl Backend {
             Err(error) if lacks_conditions(&error) => self.put(name, bytes).await.map(|()| true),
             Err(error) => Err(self.failed("write", name, &error)),
         }
+    }
+
+    /// Probes with a tiny object, because the client repeats a refused write several times, with all of its data.
+    pub async fn has_conditions(&self) -> Result<bool, Error> {
+        let probe = || async {
+            // A directory refuses at once, and at no cost.
+            if self.url.as_directory().is_some() {
+                return Ok(true);
+            }
+            let name = probe_name();
+            let path = Path::from(name.as_str());
+            let write = self.client()?.put_opts(&path, name.clone().into(), PutMode::Create.into());
+            let has_conditions = match self.within_deadline(0, write).await? {
+                // A retry may find the object of its first attempt.
+                Ok(_) | Err(object_store::Error::AlreadyExists { .. }) => true,
+                Err(error) if lacks_conditions(&error) => false,
+                Err(error) => return Err(self.failed("write", &name, &error)),
+            };
+            // A leftover of a few bytes must not fail the write that is waiting.
+            _ = self.delete(vec![name]).await;
+            Ok(has_conditions)
+        };
+        self.has_conditions.get_or_try_init(probe).await.copied()
+    }
+
+    /// Uploads an object of one small part, in the way of [`Self::put_file`] with a large file.
+    pub async fn put_in_parts(&self, name: &str, bytes: Bytes) -> Result<(), Error> {
+        let failed = |error| self.failed("write in parts", name, &error);
+        let path = Path::from(name);
+        let mut upload =
+            self.within_deadline(0, self.client()?.put_multipart(&path)).await?.map_err(failed)?;
+        self.within_deadline(0, upload.put_part(bytes.into())).await?.map_err(failed)?;
+        self.within_deadline(0, upload.complete()).await?.map(drop).map_err(failed)
     }
 
     /// Uploads a local file, one part at a time. The object appears only when it is complete.
@@ -310,6 +354,11 @@ impl Backend {
     }
 }
 
+/// A new name for an object that tests the store, in a directory of its own so that a listing finds nothing else.
+pub(crate) fn probe_name() -> String {
+    format!("check-{}/probe", Uuid::new_v4())
+}
+
 async fn read_part(file: &mut File, length: u64) -> io::Result<Vec<u8>> {
     let mut part = vec![0; length as usize];
     file.read_exact(&mut part).await?;
@@ -320,7 +369,9 @@ async fn read_part(file: &mut File, length: u64) -> io::Result<Vec<u8>> {
 fn lacks_conditions(error: &object_store::Error) -> bool {
     let text = error.to_string();
     matches!(error, object_store::Error::NotImplemented { .. })
-        || ["Not Implemented", "not supported", "not permitted"].iter().any(|part| text.contains(part))
+        || ["Not Implemented", "NotImplemented", "not supported", "not permitted"]
+            .iter()
+            .any(|part| text.contains(part))
 }
 
 /// Services answer 404 both for a missing object and for a missing bucket. Only the body differs.

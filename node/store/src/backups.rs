@@ -17,7 +17,6 @@ use tokio::fs::File;
 use uuid::Uuid;
 
 use crate::backend::{Backend, Route};
-use crate::buffers::Pool;
 use crate::error::{Error, blocking};
 use crate::store::process_environment;
 use crate::store_url::StoreUrl;
@@ -116,9 +115,7 @@ impl BackupStore {
     pub async fn open(url: &StoreUrl) -> Result<Self, BackupStoreError> {
         let shared = Arc::new(url.clone());
         let opened = blocking(move || match connect::client(&shared.location, &process_environment()) {
-            Ok(client) => Ok(Self {
-                backend: Backend { url: shared, route: Route::Direct(client), buffers: Pool::new() },
-            }),
+            Ok(client) => Ok(Self { backend: Backend::new(shared, Route::Direct(client)) }),
             Err(error) => Err(Error::Invalid(error.to_string())),
         });
         opened.await.map_err(|error| BackupStoreError::new(url, error))
@@ -140,6 +137,11 @@ impl BackupStore {
     pub async fn clusters(&self) -> Result<Vec<Uuid>, BackupStoreError> {
         let names = self.explain(self.backend.directories("clusters").await)?;
         Ok(names.iter().filter_map(|name| name.parse().ok()).collect())
+    }
+
+    /// Deletes one backup. One that does not exist is not an error.
+    pub async fn delete(&self, id: BackupId) -> Result<(), BackupStoreError> {
+        self.explain(self.backend.delete(vec![id.name()]).await)
     }
 
     /// The backups of a cluster with their sizes, oldest first.

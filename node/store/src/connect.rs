@@ -7,11 +7,13 @@ use std::time::Duration;
 
 use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey};
 use object_store::azure::MicrosoftAzureBuilder;
+use object_store::client::{HttpClient, HttpConnector, ReqwestConnector};
 use object_store::gcp::GoogleCloudStorageBuilder;
 use object_store::local::LocalFileSystem;
 use object_store::path::Path;
 use object_store::prefix::PrefixStore;
-use object_store::{BackoffConfig, ClientOptions, ObjectStore, RetryConfig};
+use object_store::{BackoffConfig, ClientConfigKey, ClientOptions, ObjectStore, RetryConfig};
+use sandkeeper_transport::tls::self_signed_servers;
 
 use crate::credentials::named;
 use crate::store_url::{Location, Service};
@@ -66,7 +68,10 @@ fn bucket_client(service: &Service, bucket: &str, environment: &[(String, String
             let plain = endpoint.as_ref().is_some_and(|endpoint| endpoint.starts_with("http://"));
             // Plain HTTP must work on a machine without CA certificates.
             let options = options.with_allow_http(plain).with_no_system_certificates(plain);
-            let builder = AmazonS3Builder::new().with_client_options(options).with_retry(retry);
+            let builder = AmazonS3Builder::new()
+                .with_http_connector(Connector)
+                .with_client_options(options)
+                .with_retry(retry);
             let mut builder = configure(builder, AmazonS3Builder::with_config, "AWS_", environment);
             let has_keys = builder.get_config_value(&AmazonS3ConfigKey::AccessKeyId).is_some();
             if plain && !has_keys {
@@ -94,12 +99,40 @@ fn bucket_client(service: &Service, bucket: &str, environment: &[(String, String
             Ok(Arc::new(builder.with_credentials(credentials).build()?))
         }
         Service::Azure => {
-            let builder = MicrosoftAzureBuilder::new().with_client_options(options).with_retry(retry);
+            let builder = MicrosoftAzureBuilder::new()
+                .with_http_connector(Connector)
+                .with_client_options(options)
+                .with_retry(retry);
             let builder = configure(builder, MicrosoftAzureBuilder::with_config, "AZURE_", environment);
             let builder = builder.with_container_name(bucket);
             let credentials = named(builder.clone().build()?.credentials(), AZURE_KEYS);
             Ok(Arc::new(builder.with_credentials(credentials).build()?))
         }
+    }
+}
+
+/// The default HTTP client, unless the host trusts a self-signed server, which that client would refuse.
+#[derive(Debug)]
+struct Connector;
+
+impl HttpConnector for Connector {
+    fn connect(&self, options: &ClientOptions) -> object_store::Result<HttpClient> {
+        let value = |key| options.get_config_value(&key);
+        // These options keep their meaning: plain HTTP, no verification, and a proxy of the store's own.
+        let is_special = value(ClientConfigKey::ProxyUrl).is_some()
+            || [ClientConfigKey::AllowHttp, ClientConfigKey::AllowInvalidCertificates]
+                .into_iter()
+                .any(|key| value(key).is_some_and(|flag| flag != "false"));
+        let Some(tls) = (!is_special).then(self_signed_servers).flatten() else {
+            return ReqwestConnector::default().connect(options);
+        };
+        let builder =
+            reqwest::Client::builder().tls_backend_preconfigured(tls).connect_timeout(CONNECT_TIMEOUT);
+        // Compression would hide the sizes of objects.
+        let client = builder.https_only(true).no_gzip().no_brotli().no_zstd().no_deflate().build();
+        client
+            .map(HttpClient::new)
+            .map_err(|error| object_store::Error::Generic { store: "HTTP", source: error.into() })
     }
 }
 

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use uuid::Uuid;
 
-use crate::backend::{Backend, Route};
+use crate::backend::{Backend, Route, probe_name};
 use crate::buffers::{BLOB_PART_BYTES, Pool};
 use crate::checkpoint::{Checkpoint, CheckpointRef};
 use crate::error::{Error, blocking};
@@ -65,7 +65,7 @@ impl Store {
 
     fn new(url: Arc<StoreUrl>, route: Route) -> Self {
         Self {
-            backend: Backend { url, route, buffers: Pool::new() },
+            backend: Backend::new(url, route),
             blob_buffers: Pool::unlimited(BLOB_PART_BYTES + blake3::OUT_LEN),
         }
     }
@@ -105,13 +105,40 @@ impl Store {
         &self.backend.url
     }
 
-    /// Checks that the store is reachable and writable, by writing, reading and deleting a small object.
+    /// Checks the store with a small object, and with each kind of request that volumes and images need.
     pub async fn check(&self) -> Result<(), Error> {
-        let name = format!("check-{}", Uuid::new_v4());
+        let name = probe_name();
         self.backend.put(&name, name.clone().into_bytes()).await?;
-        let read = self.backend.get(&name, name.len()).await;
-        self.backend.delete(vec![name.clone()]).await?;
-        if read? == name { Ok(()) } else { Err(Error::damaged(&name, "it differs from what was written")) }
+        let checked = self.check_object(&name).await;
+        self.backend.delete(vec![name]).await?;
+        checked?;
+        self.backend.has_conditions().await.map(drop)
+    }
+
+    /// Checks the upload in parts, which only large backups need.
+    pub async fn check_multipart(&self) -> Result<(), Error> {
+        let name = probe_name();
+        self.backend.put_in_parts(&name, name.clone().into()).await?;
+        self.backend.delete(vec![name]).await
+    }
+
+    /// Reads and lists an object that contains its own name.
+    async fn check_object(&self, name: &str) -> Result<(), Error> {
+        let size = name.len() as u64;
+        let is_sound = self.backend.size(name).await? == Some(size)
+            && self.backend.get(name, name.len()).await? == name
+            && self.backend.get_range(name, 1..size).await?.bytes[..] == name.as_bytes()[1..];
+        if !is_sound {
+            return Err(Error::damaged(name, "it differs from what was written"));
+        }
+        let mut is_listed = false;
+        let directory = name.split('/').next().unwrap_or(name);
+        self.backend.list(directory, |found, _| is_listed |= found == name).await?;
+        if is_listed {
+            Ok(())
+        } else {
+            Err(self.backend.unavailable(format!("a listing lacks the new object {name}")))
+        }
     }
 
     /// Whether the checkpoint's manifest exists. Takes one request, and verifies nothing.

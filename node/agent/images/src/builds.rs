@@ -130,8 +130,8 @@ impl BuildStore {
             .as_ref()
             .and_then(|secrets| Registry::with_login(&name, config, &secrets.registries));
         let Some(registry) = registry else { return Ok((name, None)) };
-        let resolved = registry.document(None).await.map_err(|error| final_error(&name, error));
-        match resolved.and_then(|(_, digest)| ImageName::in_cluster(namespace, &digest)) {
+        let resolved = registry.digest().await.map_err(|error| final_error(&name, error));
+        match resolved.and_then(|digest| ImageName::in_cluster(namespace, &digest)) {
             Ok(private) => Ok((private, Some(registry))),
             // The agent may have the image or a mirror, which every sandbox can use.
             Err(error @ ImageError::Interrupted { .. }) => {

@@ -16,12 +16,12 @@ impl Images {
     pub async fn latest(&self, tag: &ImageName) -> Result<ImageName, ImageError> {
         let config = &self.0.config.registries;
         for mirror in Registry::mirrors(tag, config) {
-            if let Ok((_, digest)) = Box::pin(mirror.document(None)).await {
+            if let Ok(digest) = Box::pin(mirror.digest()).await {
                 return Ok(tag.pinned(&digest));
             }
         }
         let origin = Registry::origin(tag, config);
-        let (_, digest) = Box::pin(origin.document(None)).await.map_err(|error| final_error(tag, error))?;
+        let digest = Box::pin(origin.digest()).await.map_err(|error| final_error(tag, error))?;
         Ok(tag.pinned(&digest))
     }
 

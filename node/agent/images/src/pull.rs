@@ -291,8 +291,9 @@ pub(super) fn final_error(name: &ImageName, registry_error: RegistryError) -> Im
     match registry_error {
         RegistryError::Permanent(why) => ImageError::Refused { name, why },
         RegistryError::Unauthorized(why) => ImageError::NoAccess { name, why },
-        RegistryError::Transient(why) | RegistryError::Throttled(why, _) | RegistryError::Local(why) => {
-            ImageError::Interrupted { name, why }
-        }
+        RegistryError::Transient(why)
+        | RegistryError::Throttled(why, _)
+        | RegistryError::RateLimited(why)
+        | RegistryError::Local(why) => ImageError::Interrupted { name, why },
     }
 }

@@ -172,6 +172,17 @@ impl Credentials {
         Ok(true)
     }
 
+    /// Replaces `ca.crt`, unless the holder's own certificate would no longer be accepted. This blocks.
+    ///
+    /// # Errors
+    /// As for [`Self::load`]. The file is then unchanged.
+    pub fn replace_ca(&self, ca: &str) -> Result<(), Error> {
+        let dir = self.dir();
+        Loaded::new(dir, Texts { ca: ca.to_owned(), ..Texts::read(dir)? })?;
+        files::write(dir, files::CA, ca)?;
+        self.reload().map(drop)
+    }
+
     /// Reloads the files within a second of each change, and logs the outcome. It never returns.
     pub async fn keep_reloading(self) {
         let (mut previous, mut logged) = (None, None);

@@ -14,6 +14,7 @@ mod dialer;
 mod failure;
 mod https;
 mod refusal;
+mod self_signed;
 #[cfg(test)]
 mod tests;
 mod verify;
@@ -25,3 +26,4 @@ pub use credentials::Credentials;
 pub use dialer::{Dialer, system_roots};
 pub use failure::TlsFailure;
 pub use https::HttpsCertificate;
+pub use self_signed::self_signed_servers;

@@ -15,6 +15,8 @@ pub(crate) enum RegistryError {
     Transient(String),
     /// A retry may succeed after the delay that the server asked for.
     Throttled(String, Duration),
+    /// The registry limits this client, and has not said for how long.
+    RateLimited(String),
     /// A retry from this host cannot succeed, but another host may.
     Local(String),
 }
@@ -25,6 +27,14 @@ impl RegistryError {
         match retry_after(headers) {
             Some(delay) => Self::Throttled(why, delay),
             None => Self::Transient(why),
+        }
+    }
+
+    /// Like [`Self::retry_later`], for a rate limit.
+    pub(super) fn rate_limited(why: String, headers: &HeaderMap) -> Self {
+        match retry_after(headers) {
+            Some(delay) => Self::Throttled(why, delay),
+            None => Self::RateLimited(why),
         }
     }
 }

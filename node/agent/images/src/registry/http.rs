@@ -7,6 +7,7 @@ use reqwest::redirect::Policy;
 use reqwest::{Client, Request, Response};
 use sandkeeper_agent_base::causes::with_causes;
 use sandkeeper_async::blocking;
+use sandkeeper_transport::tls::self_signed_servers;
 use tokio::sync::OnceCell;
 use url::{Host, Url};
 
@@ -72,7 +73,13 @@ fn new_client(loopback: bool) -> Result<Client, RegistryError> {
         .read_timeout(READ_TIMEOUT)
         .redirect(Policy::none());
     // A proxy would reach its own loopback. Plain HTTP is accepted here, so an unverified certificate is no weaker.
-    let builder = if loopback { builder.no_proxy().tls_danger_accept_invalid_certs(true) } else { builder };
+    let builder = if loopback {
+        builder.no_proxy().tls_danger_accept_invalid_certs(true)
+    } else if let Some(tls) = self_signed_servers() {
+        builder.tls_backend_preconfigured(tls)
+    } else {
+        builder
+    };
     builder.build().map_err(|error| {
         let why = with_causes(&error);
         RegistryError::Local(format!("cannot set up TLS: {why}; check this host's CA certificates"))
@@ -100,6 +107,11 @@ fn unreachable(url: &Url, error: reqwest::Error) -> RegistryError {
         ))
     } else if text.contains("Name or service not known") {
         RegistryError::Local(format!("cannot resolve host {host}; check the name{proxy}"))
+    } else if text.contains("invalid peer certificate") {
+        RegistryError::Local(format!(
+            "cannot verify the certificate of {host}: {text}; to trust it or its authority, pass that file to \
+             `sandkeeper setup` or `dev` as --trust-ca"
+        ))
     } else {
         RegistryError::Transient(format!("cannot reach {host}: {text}{proxy}"))
     }
@@ -143,6 +155,8 @@ pub(super) async fn body(response: &mut Response, limit: usize) -> Result<Option
 pub(super) async fn describe(response: &mut Response) -> String {
     let body = body(response, MAX_ERROR_BODY).await.ok().flatten().unwrap_or_default();
     let text = String::from_utf8_lossy(&body);
+    // The signature in a download's URL may be quoted, as S3 does in the details after its message.
+    let text = text.split_inclusive("</Message>").next().unwrap_or_default();
     let text: String =
         text.trim().chars().take(QUOTED).map(|c| if c.is_control() { ' ' } else { c }).collect();
     format!("status {} {text}", response.status()).trim_end().to_owned()

@@ -23,8 +23,9 @@ pub use credentials::{docker_login, stored_login};
 pub(super) use error::RegistryError;
 use futures::stream::BoxStream;
 use futures::{StreamExt, TryStreamExt};
+use oci_spec::image::Digest;
 use reqwest::header::{ACCEPT, HeaderMap, HeaderValue, RANGE};
-use reqwest::{Response, StatusCode};
+use reqwest::{Method, Response, StatusCode};
 use sandkeeper_proto::v1;
 
 use self::config::canonical_host;
@@ -33,6 +34,9 @@ pub(super) use self::retries::Retries;
 use self::session::Session;
 use super::ImageName;
 use super::manifest::{self, ACCEPTED, MAX_DOCUMENT};
+
+/// Where Docker itself pulls from Docker Hub, and so the host that firewalls admit.
+const DOCKER_HUB_API: &str = "registry-1.docker.io";
 
 /// One source of one image: its registry, or a mirror of it.
 pub(super) struct Registry {
@@ -51,7 +55,8 @@ pub(super) struct Pieces {
 impl Registry {
     /// The registry that `name` names.
     pub(super) fn origin(name: &ImageName, config: &RegistryConfig) -> Self {
-        let hosts = (name.registry(), name.reference().resolve_registry());
+        let is_hub = canonical_host(name.registry()) == "docker.io";
+        let hosts = (name.registry(), if is_hub { DOCKER_HUB_API } else { name.registry() });
         let (scheme, repository) = (plain_http(config, hosts.0), name.reference().repository().to_owned());
         let session = Session::new(hosts, scheme, repository, config.credentials.clone());
         Self { session, name: name.clone(), is_mirror: false }
@@ -105,15 +110,47 @@ impl Registry {
         }
     }
 
+    /// The digest that the image's name has now, with retries. It asks with HEAD, which Docker Hub does not count as a pull.
+    pub(super) async fn digest(&self) -> Result<String, RegistryError> {
+        let mut retries = self.retries();
+        loop {
+            match self.try_digest().await {
+                Ok(found) => return Ok(found),
+                Err(error) => retries.wait(error).await?,
+            }
+        }
+    }
+
+    async fn try_digest(&self) -> Result<String, RegistryError> {
+        let path = self.with_query(&self.manifest_path(self.name.digest()));
+        let response = self.session.request(Method::HEAD, &path, &accepted()).await?;
+        let announced = announced_digest(&response).filter(|_| response.status().is_success());
+        let is_usable = |digest: &&str| {
+            digest.parse::<Digest>().is_ok() && self.name.digest().is_none_or(|wanted| wanted == *digest)
+        };
+        match announced.filter(is_usable) {
+            Some(digest) => Ok(digest.to_owned()),
+            // Not every registry supports HEAD, and only GET has the reason of a failure.
+            None => Ok(self.try_document(self.name.digest()).await?.1),
+        }
+    }
+
+    fn manifest_path(&self, digest: Option<&str>) -> String {
+        format!("manifests/{}", digest.or(self.name.reference().tag()).unwrap_or("latest"))
+    }
+
+    /// `ns` tells a mirror of several registries which one is meant, as containerd does.
+    fn with_query(&self, path: &str) -> String {
+        if self.is_mirror { format!("{path}?ns={}", self.name.registry()) } else { path.to_owned() }
+    }
+
     async fn try_document(&self, digest: Option<&str>) -> Result<(Vec<u8>, String), RegistryError> {
-        let (host, reference) = (self.host(), digest.or(self.name.reference().tag()).unwrap_or("latest"));
-        let accept = ACCEPTED.into_iter().map(|kind| (ACCEPT, HeaderValue::from_static(kind))).collect();
-        let mut response = self.get(&format!("manifests/{reference}"), &accept).await?;
+        let host = self.host();
+        let mut response = self.get(&self.manifest_path(digest), &accepted()).await?;
         let bytes = http::body(&mut response, MAX_DOCUMENT).await?.ok_or_else(|| {
             RegistryError::Permanent(format!("{host} sent a manifest of more than {MAX_DOCUMENT} bytes"))
         })?;
-        let announced = response.headers().get("docker-content-digest").and_then(|value| value.to_str().ok());
-        let expected = digest.or(announced.filter(|digest| !digest.is_empty()));
+        let expected = digest.or(announced_digest(&response));
         let actual = manifest::digest_like(expected.unwrap_or_default(), &bytes);
         match expected {
             Some(expected) if expected != actual => Err(RegistryError::Transient(format!(
@@ -135,20 +172,24 @@ impl Registry {
     }
 
     async fn get(&self, path: &str, headers: &HeaderMap) -> Result<Response, RegistryError> {
-        // `ns` tells a mirror of several registries which one is meant, as containerd does.
-        let query = if self.is_mirror { format!("?ns={}", self.name.registry()) } else { String::new() };
-        let mut response = self.session.get(&format!("{path}{query}"), headers).await?;
+        let mut response = self.session.request(Method::GET, &self.with_query(path), headers).await?;
         if response.status().is_success() {
             return Ok(response);
         }
-        let (host, status) = (self.host(), response.status());
+        let host = self.host();
+        let status = response.status();
         let said = http::describe(&mut response).await;
         // Some registries send these error codes with other statuses than the specification's.
         let has_code = |code: &str| said.contains(&format!("\"{code}\""));
-        Err(if http::is_transient(&response) || has_code("TOOMANYREQUESTS") {
+        let is_denied =
+            matches!(status.as_u16(), 401 | 403) || has_code("UNAUTHORIZED") || has_code("DENIED");
+        Err(if status == StatusCode::TOO_MANY_REQUESTS || has_code("TOOMANYREQUESTS") {
+            let why = format!("{host} returned {said}; a login or a --registry-mirror may raise its limit");
+            RegistryError::rate_limited(why, response.headers())
+        } else if http::is_transient(&response) {
             RegistryError::retry_later(format!("{host} returned {said}"), response.headers())
-        } else if matches!(status.as_u16(), 401 | 403) || has_code("UNAUTHORIZED") || has_code("DENIED") {
-            RegistryError::Unauthorized(self.session.denied().await)
+        } else if is_denied {
+            self.session.denied(&response, &said).await
         } else if status == StatusCode::PROXY_AUTHENTICATION_REQUIRED {
             RegistryError::Local(format!("the proxy for {host} requires a login; add it to the proxy's URL"))
         } else if let Some(digest) = path.strip_prefix("blobs/").filter(|_| status == StatusCode::NOT_FOUND) {
@@ -162,6 +203,14 @@ impl Registry {
             RegistryError::Permanent(format!("{host} refused the request with {said}"))
         })
     }
+}
+
+fn accepted() -> HeaderMap {
+    ACCEPTED.into_iter().map(|kind| (ACCEPT, HeaderValue::from_static(kind))).collect()
+}
+
+fn announced_digest(response: &Response) -> Option<&str> {
+    response.headers().get("docker-content-digest")?.to_str().ok().filter(|digest| !digest.is_empty())
 }
 
 fn plain_http(config: &RegistryConfig, host: &str) -> Option<&'static str> {

@@ -17,6 +17,9 @@ const LONGEST_PAUSE: Duration = Duration::from_secs(5);
 const LONGEST_RETRY_AFTER: Duration = Duration::from_secs(60);
 /// How many authorization failures count as final.
 const MAX_UNAUTHORIZED: usize = 3;
+/// The same for a rate limit. One of seconds passes within these attempts, and further ones would only prolong one of hours.
+const MAX_RATE_LIMITED: usize = 3;
+const RATE_LIMIT_PAUSE: Duration = Duration::from_secs(1);
 
 /// The remaining retries of one request.
 pub(crate) struct Retries {
@@ -24,6 +27,7 @@ pub(crate) struct Retries {
     is_mirror: bool,
     /// The number of authorization failures so far.
     unauthorized: usize,
+    rate_limited: usize,
 }
 
 impl Retries {
@@ -33,7 +37,7 @@ impl Retries {
             .with_min_delay(FIRST_PAUSE)
             .with_max_delay(LONGEST_PAUSE)
             .with_max_times(if is_mirror { MIRROR_ATTEMPTS } else { ATTEMPTS } - 1);
-        Self { pauses: pauses.build(), is_mirror, unauthorized: 0 }
+        Self { pauses: pauses.build(), is_mirror, unauthorized: 0, rate_limited: 0 }
     }
 
     /// Waits for the next attempt, or returns `error` if it is final.
@@ -54,6 +58,11 @@ impl Retries {
             RegistryError::Throttled(_, delay) if *delay > LONGEST_RETRY_AFTER => return None,
             RegistryError::Throttled(why, delay) => (why, *delay),
             RegistryError::Transient(why) => (why, Duration::ZERO),
+            RegistryError::RateLimited(why) => {
+                self.rate_limited += 1;
+                (self.rate_limited < MAX_RATE_LIMITED && !self.is_mirror)
+                    .then_some((why, RATE_LIMIT_PAUSE))?
+            }
             RegistryError::Unauthorized(why) => {
                 self.unauthorized += 1;
                 (self.unauthorized < MAX_UNAUTHORIZED).then_some((why, Duration::ZERO))?
@@ -79,6 +88,7 @@ mod tests {
             (RegistryError::Unauthorized(String::new()), 2, 1),
             (RegistryError::Throttled(String::new(), Duration::from_secs(1)), 5, 1),
             (RegistryError::Throttled(String::new(), Duration::from_secs(30)), 5, 0),
+            (RegistryError::RateLimited(String::new()), 2, 0),
             (RegistryError::Permanent(String::new()), 0, 0),
             (RegistryError::Local(String::new()), 0, 0),
         ] {

@@ -34,6 +34,22 @@ pub(super) struct Session {
 struct Grant {
     login: Login,
     header: Option<HeaderValue>,
+    /// Whether the registry has asked for authorization.
+    is_demanded: bool,
+    /// Why the stored login cannot be used, so that the pull is anonymous.
+    login_failure: Option<String>,
+}
+
+impl Grant {
+    /// The error for a denial. If the login could not be read, that is the likely cause, and another agent may succeed.
+    fn explain(&self, error: RegistryError) -> RegistryError {
+        match (error, &self.login_failure) {
+            (RegistryError::Unauthorized(why), Some(failure)) => {
+                RegistryError::Local(format!("{failure}. Without them, {why}"))
+            }
+            (error, _) => error,
+        }
+    }
 }
 
 impl Session {
@@ -63,23 +79,42 @@ impl Session {
         &self.host
     }
 
-    /// The message for a request that was denied.
-    pub(super) async fn denied(&self) -> String {
-        self.grant.lock().await.login.denied_by(&self.host)
+    /// The error for a request that was denied. `reason` has the status and the start of the response's body.
+    pub(super) async fn denied(&self, response: &Response, reason: &str) -> RegistryError {
+        let host = &self.host;
+        if !self.is_own(response) {
+            return RegistryError::Unauthorized(format!(
+                "{}, to which {host} redirects downloads, returned {reason}; check that proxies and firewalls admit that host",
+                http::authority(response.url())
+            ));
+        }
+        let grant = self.grant.lock().await;
+        if grant.is_demanded || response.status() == StatusCode::UNAUTHORIZED {
+            grant.explain(RegistryError::Unauthorized(format!("{} ({reason})", grant.login.denied_by(host))))
+        } else {
+            RegistryError::Unauthorized(format!("{host} denied the pull with {reason}"))
+        }
     }
 
-    /// Gets a path below the repository. If the registry demands authorization or rejects the current one, the request
+    /// Requests a path below the repository. If the registry demands authorization or rejects the current one, the request
     /// is repeated once with a new one.
-    pub(super) async fn get(&self, path: &str, headers: &HeaderMap) -> Result<Response, RegistryError> {
+    pub(super) async fn request(
+        &self,
+        method: Method,
+        path: &str,
+        headers: &HeaderMap,
+    ) -> Result<Response, RegistryError> {
         let path = format!("{}/{path}", self.repository);
         let sent = self.grant.lock().await.header.clone();
-        let response = self.send(&path, headers, sent.clone()).await?;
+        let response = self.send(&method, &path, headers, sent.clone()).await?;
         if response.status() == StatusCode::UNAUTHORIZED && !self.is_own(&response) {
-            return self.repeat_anonymously(response, headers).await;
+            return self.repeat_anonymously(method, response, headers).await;
         }
         let Some(challenge) = self.challenge(&response, sent.is_some()).await else { return Ok(response) };
         match self.authorize(&challenge, sent.as_ref()).await? {
-            Some(header) if Some(&header) != sent.as_ref() => self.send(&path, headers, Some(header)).await,
+            Some(header) if Some(&header) != sent.as_ref() => {
+                self.send(&method, &path, headers, Some(header)).await
+            }
             _ => Ok(response),
         }
     }
@@ -88,6 +123,7 @@ impl Session {
     /// credentials go.
     async fn repeat_anonymously(
         &self,
+        method: Method,
         denied: Response,
         headers: &HeaderMap,
     ) -> Result<Response, RegistryError> {
@@ -95,7 +131,7 @@ impl Session {
         let host = http::authority(denied.url());
         let header = challenge.respond(&self.http, &host, &self.repository, &Login::default()).await?;
         let Some(header) = header else { return Ok(denied) };
-        let mut request = Request::new(Method::GET, denied.url().clone());
+        let mut request = Request::new(method, denied.url().clone());
         request.headers_mut().clone_from(headers);
         request.headers_mut().insert(AUTHORIZATION, header);
         self.http.send(request).await
@@ -113,7 +149,7 @@ impl Session {
             return Some(challenge);
         }
         // Others challenge only at the root of the API.
-        self.own_challenge(&self.send("", &HeaderMap::new(), None).await.ok()?)
+        self.own_challenge(&self.send(&Method::GET, "", &HeaderMap::new(), None).await.ok()?)
     }
 
     fn own_challenge(&self, response: &Response) -> Option<Challenge> {
@@ -135,29 +171,34 @@ impl Session {
         let mut grant = self.grant.lock().await;
         if grant.header.as_ref() == rejected {
             // A helper's credentials expire too, so they are looked up each time.
-            let login = match &self.login {
-                Some(login) => login.clone(),
-                None => credentials::find(
-                    &format!("{}/{}", self.host, self.repository),
-                    self.credentials.as_deref(),
-                )
-                .await
-                .map_err(RegistryError::Local)?,
+            let name = format!("{}/{}", self.host, self.repository);
+            let found = match &self.login {
+                Some(login) => Ok(login.clone()),
+                None => credentials::find(&name, self.credentials.as_deref()).await,
             };
-            let header = challenge.respond(&self.http, &self.host, &self.repository, &login).await?;
-            *grant = Grant { login, header };
+            // As with Docker, a broken helper does not prevent the pull of a public image.
+            let login_failure = found.as_ref().err().cloned();
+            if let Some(why) = login_failure.as_ref().filter(|_| grant.login_failure.is_none()) {
+                tracing::warn!("pulling without a login: {why}");
+            }
+            let mut new =
+                Grant { login: found.unwrap_or_default(), header: None, is_demanded: true, login_failure };
+            let header = challenge.respond(&self.http, &self.host, &self.repository, &new.login).await;
+            new.header = header.map_err(|error| new.explain(error))?;
+            *grant = new;
         }
         Ok(grant.header.clone())
     }
 
     async fn send(
         &self,
+        method: &Method,
         path: &str,
         headers: &HeaderMap,
         authorization: Option<HeaderValue>,
     ) -> Result<Response, RegistryError> {
         let request = |scheme| {
-            let mut request = Request::new(Method::GET, self.url(scheme, path)?);
+            let mut request = Request::new(method.clone(), self.url(scheme, path)?);
             request.headers_mut().clone_from(headers);
             request.headers_mut().extend(authorization.clone().map(|header| (AUTHORIZATION, header)));
             Ok(request)
@@ -177,7 +218,7 @@ impl Session {
         plain
     }
 
-    fn url(&self, scheme: &str, path: &str) -> Result<Url, RegistryError> {
+    pub(super) fn url(&self, scheme: &str, path: &str) -> Result<Url, RegistryError> {
         let url = format!("{scheme}://{}/v2/{path}", self.api_host).parse();
         url.map_err(|error| RegistryError::Permanent(format!("{} is not a valid host: {error}", self.host)))
     }

@@ -261,3 +261,65 @@ async fn a_mirror_gets_its_prefix_and_not_the_credentials_of_the_origin() {
     assert_eq!(seen[0].line, format!("GET /v2/cache/app/manifests/1?ns={}", origin.host));
     assert!(seen.iter().all(is_anonymous), "{seen:?}");
 }
+
+#[tokio::test]
+async fn a_tag_is_checked_with_head_unless_that_gives_no_digest() {
+    let digest = manifest::digest(MANIFEST.as_bytes());
+    for (header, methods) in
+        [(digest.clone(), "HEAD"), (String::new(), "HEAD GET"), ("x".to_owned(), "HEAD GET")]
+    {
+        let mock = Mock::start(move |seen| {
+            if seen.line.starts_with("HEAD") {
+                Reply::new(200, "").with("docker-content-digest", &header)
+            } else {
+                manifest()
+            }
+        })
+        .await;
+        assert_eq!(client(&mock).registry.digest().await.unwrap(), digest);
+        let seen: Vec<_> =
+            mock.seen().iter().map(|seen| seen.line.split(' ').next().unwrap().to_owned()).collect();
+        assert_eq!(seen.join(" "), methods);
+    }
+}
+
+#[tokio::test]
+async fn a_broken_helper_matters_only_if_the_image_needs_a_login() {
+    let with_broken_helper = |mock: &Mock| {
+        let client = client(mock);
+        std::fs::write(client.config.credentials.as_ref().unwrap(), r#"{"credsStore": "absent.exe"}"#)
+            .unwrap();
+        client
+    };
+    let tokens = Mock::start(|_| Reply::new(200, r#"{"token": "t"}"#)).await;
+    with_broken_helper(&with_tokens(&tokens).await).assert_manifest().await;
+    let private = Mock::start(|_| basic_challenge()).await;
+    let error = with_broken_helper(&private).error().await;
+    assert!(error.starts_with("Local") && error.contains("docker-credential-absent.exe"), "{error}");
+}
+
+#[tokio::test]
+async fn a_denial_names_its_host_and_its_reason() {
+    let filter = Mock::start(|_| Reply::new(403, "Blocked by the filter")).await;
+    let location = format!("http://{}/data?signature=1", filter.host);
+    let redirecting = Mock::start(move |_| Reply::new(307, "").with("location", &location)).await;
+    let error = client(&redirecting).error().await;
+    assert!(error.contains(&filter.host) && error.contains("Blocked by the filter"), "{error}");
+    assert!(!error.contains("login") && !error.contains("signature"), "{error}");
+
+    let expired = Mock::start(|seen| match seen.header("authorization") {
+        BASIC => Reply::new(403, r#"{"errors": [{"code": "DENIED", "message": "Your token has expired."}]}"#),
+        _ => basic_challenge(),
+    })
+    .await;
+    let error = client(&expired).error().await;
+    assert!(error.contains("denied access to user") && error.contains("has expired"), "{error}");
+}
+
+#[test]
+fn docker_hub_is_reached_at_the_host_that_docker_uses() {
+    for name in ["debian", "docker.io/library/debian", "index.docker.io/library/debian"] {
+        let registry = Registry::origin(&ImageName::parse(name).unwrap(), &RegistryConfig::default());
+        assert_eq!(registry.session.url("https", "").unwrap().host_str(), Some(DOCKER_HUB_API));
+    }
+}
