@@ -46,6 +46,7 @@ pub use access::{
     SshCommand, SshEvent, SshHostKey, SshKey, SshKeyId, SshKeyOrigin, SshPublicKey, Token, TokenId,
     TokenProof, TokenSpec, TokenState, Usage,
 };
+pub use access::{EscrowedKey, MAX_ESCROWED_KEYS, Protection, ProtectionChange};
 pub use apply::Applied;
 pub use backups::{BackupChange, BackupSettings, Backups, StoredBackup};
 pub use command::{
@@ -123,7 +124,7 @@ pub use version::{
     JOBS_SINCE, JUDGE_SINCE, KEPT_FILES_SINCE, KEPT_SETTINGS_SINCE, PRESSURE_SINCE, REPAIRS_SINCE,
     SECURITY_SINCE, TAGGED_FIELDS_SINCE, TEAMS_SINCE, TEMPLATES_SINCE, VOLUMES_SINCE,
 };
-pub use version::{LAYERS_SINCE, TIME_CORRECTIONS_SINCE};
+pub use version::{LAYERS_SINCE, PROTECTION_SINCE, TIME_CORRECTIONS_SINCE};
 pub use volume::{
     Checkpoint, CheckpointChange, CheckpointOffer, CopyFault, Damage, FaultKind, Fork, ForkMemory, HOME_PATH,
     LocalCopy, Mount, MountRequest, OwnedVolume, SavedMemory, SnapshotEvent, SnapshotName, SnapshotOrigin,

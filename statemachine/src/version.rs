@@ -105,3 +105,9 @@ pub const TIME_CORRECTIONS_SINCE: u32 = 19;
 
 /// The first version in which a container's writable layer outlasts its generation, and a commit shares a shared image.
 pub const LAYERS_SINCE: u32 = 19;
+
+/// The first version that records hardening, escrowed keys and the latest revocation.
+pub const PROTECTION_SINCE: u32 = 19;
+
+/// The first version in which outdated warm instances outlast the failure of a new one.
+pub(crate) const KEPT_POOLS_SINCE: u32 = 19;

@@ -71,3 +71,5 @@ pub const KEEP_FILES_OPTION: u64 = 19;
 pub const SDK_DEFAULTS: u64 = 19;
 /// Linked cases without data of their own, and an output limit that leaves out standard error.
 pub const PACKAGE_RULES: u64 = 19;
+/// Hardening as a setting of the cluster, and rotations of keys with one command.
+pub const PROTECTION: u64 = 19;

@@ -18,7 +18,8 @@ use crate::token::{JoinToken, TokenSource};
 /// The key of an unfinished join. The cluster lets the same key use a token again.
 const PENDING_KEY: &str = "join.key";
 /// The files that a control node receives beside its certificate.
-const NODE_FILES: [&str; 3] = [files::ISSUER_CERTIFICATE, files::ISSUER_KEY, files::SECRETS_KEY];
+const NODE_FILES: [&str; 4] =
+    [files::ISSUER_CERTIFICATE, files::ISSUER_KEY, files::SECRETS_KEY, files::SIGNING_KEY];
 /// The pause after the first round of attempts. It doubles up to [`LONGEST_PAUSE`].
 const FIRST_PAUSE: Duration = Duration::from_millis(250);
 const LONGEST_PAUSE: Duration = Duration::from_secs(5);

@@ -25,6 +25,8 @@ pub const DEFAULT_LIFETIME: Duration = YEAR;
 const CA_LIFETIME: Duration = YEAR.saturating_mul(10);
 const MAX_LIFETIME: Duration = YEAR.saturating_mul(100);
 const MAX_HOSTS: usize = 64;
+/// Has the certificates and the key of an issuer while [`Authority::replace`] writes their own files.
+const PENDING_ISSUER: &str = "issuer.pending";
 /// The limit of a common name in RFC 5280.
 pub(crate) const MAX_COMMON_NAME_CHARS: usize = 64;
 
@@ -144,6 +146,15 @@ impl Authority {
 
     /// Reads `issuer.crt` and `issuer.key`. Returns `None` if the directory has no `issuer.key`.
     pub fn load(dir: &Path) -> Result<Option<Self>, Error> {
+        Self::load_files(dir).or_else(|error| {
+            // A replacement is in progress, or was interrupted between the two files.
+            let Ok(Some(pending)) = files::read_optional(dir, PENDING_ISSUER) else { return Err(error) };
+            let Some((key, certificate)) = pending.split_once("\n\n") else { return Err(error) };
+            Self::from_pem(certificate, key).map(Some)
+        })
+    }
+
+    fn load_files(dir: &Path) -> Result<Option<Self>, Error> {
         let Some(key) = files::read_optional(dir, files::ISSUER_KEY)? else { return Ok(None) };
         let key = parse_key(&key).map_err(|error| error.in_file(&dir.join(files::ISSUER_KEY)))?;
         let authority = Self::new(files::read(dir, files::ISSUER_CERTIFICATE)?, key);
@@ -154,6 +165,27 @@ impl Authority {
     pub fn save(&self, dir: &Path) -> Result<(), Error> {
         files::write(dir, files::ISSUER_CERTIFICATE, &self.certificate)?;
         files::write(dir, files::ISSUER_KEY, &self.key_pem())
+    }
+
+    /// Like [`Self::save`], for a directory that is in use. [`Self::load`] finds a usable issuer even after a crash.
+    pub fn replace(&self, dir: &Path) -> Result<(), Error> {
+        files::write(dir, PENDING_ISSUER, &format!("{}\n\n{}", self.key_pem().trim(), self.certificate))?;
+        self.save(dir)?;
+        let path = dir.join(PENDING_ISSUER);
+        std::fs::remove_file(&path).map_err(|error| Error::File { action: "remove", path, error })
+    }
+
+    /// Certifies another root of this crate, so that whoever trusts this CA also accepts the certificates below that one.
+    pub fn cross_sign(&self, root: &Self) -> Result<String, Error> {
+        let cluster =
+            root.info.cluster.as_ref().ok_or_else(|| Error::invalid("the CA has no cluster name"))?;
+        let mut params = ca_params(cluster, "root", BasicConstraints::Unconstrained)?;
+        // Verifiers find an issuer by its name and its key, so both must be those of the root.
+        let name =
+            root.info.subject.strip_prefix("CN=").ok_or_else(|| Error::invalid("the root has no name"))?;
+        params.distinguished_name = DistinguishedName::new();
+        params.distinguished_name.push(DnType::CommonName, name);
+        self.sign(&params, root.issuer.key())
     }
 
     fn new(certificate: String, key: KeyPair) -> Result<Self, Error> {

@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use aws_lc_rs::digest::{SHA256, digest};
+use base64::prelude::{BASE64_STANDARD, Engine as _};
 use x509_parser::pem::Pem;
 use x509_parser::prelude::{ASN1Time, FromDer as _, GeneralName, X509Certificate};
 
@@ -93,6 +94,11 @@ impl CertificateInfo {
         period.saturating_sub(backdating_within(period))
     }
 
+    /// Whether `time` is within the validity period.
+    pub fn is_valid_at(&self, time: SystemTime) -> bool {
+        (self.not_before..self.not_after).contains(&time)
+    }
+
     /// When two thirds of the lifetime have passed.
     pub fn renew_at(&self) -> SystemTime {
         self.not_after - self.lifetime() / 3
@@ -113,6 +119,16 @@ pub fn certificates_from_pem(pem: &str) -> Result<Vec<Vec<u8>>, Error> {
     let certificates = pem_blocks(pem, "CERTIFICATE")?;
     certificates.iter().try_for_each(|der| decode(der).map(drop))?;
     Ok(certificates)
+}
+
+/// The certificates of a PEM text, each as a text of its own. There is at least one.
+pub fn split_certificates(pem: &str) -> Result<Vec<String>, Error> {
+    let encode = |der: Vec<u8>| {
+        let text = BASE64_STANDARD.encode(der);
+        let lines: Vec<_> = text.as_bytes().chunks(64).map(String::from_utf8_lossy).collect();
+        format!("-----BEGIN CERTIFICATE-----\n{}\n-----END CERTIFICATE-----\n", lines.join("\n"))
+    };
+    Ok(certificates_from_pem(pem)?.into_iter().map(encode).collect())
 }
 
 /// The contents of the blocks with this label. There is at least one.

@@ -21,6 +21,8 @@ pub const ISSUER_CERTIFICATE: &str = "issuer.crt";
 pub const ISSUER_KEY: &str = "issuer.key";
 /// The keys that a control node encrypts secrets with.
 pub const SECRETS_KEY: &str = "secrets.key";
+/// The signing key of the gateways that `setup` has installed. A control node only passes it on to those that join.
+pub const SIGNING_KEY: &str = "signing.key";
 
 /// The largest file. A bundle of all public roots takes about 250 KiB.
 const MAX_FILE_BYTES: u64 = 1024 * 1024;

@@ -6,6 +6,7 @@
 mod authority;
 mod certificate;
 mod error;
+pub mod escrow;
 pub mod files;
 #[cfg(test)]
 mod fuzz;
@@ -17,7 +18,7 @@ mod keys;
 mod tests;
 
 pub use authority::{Authority, DEFAULT_LIFETIME, Issued, Profile};
-pub use certificate::{CertificateInfo, certificates_from_pem, fingerprint};
+pub use certificate::{CertificateInfo, certificates_from_pem, fingerprint, split_certificates};
 pub use error::Error;
 pub use identity::{Identity, Kind};
 pub use interception::InterceptionAuthority;

@@ -1,6 +1,7 @@
-//! The `process_*` metrics, with the names that Prometheus client libraries use.
+//! The `process_*` metrics, with the names that Prometheus client libraries use, and the machine's clock.
 
 use std::fmt;
+use std::time::{SystemTime, UNIX_EPOCH};
 
 use procfs::process::{LimitValue, Process};
 use prometheus_client::collector::Collector;
@@ -28,7 +29,9 @@ impl Collector for ProcessCollector {
             LimitValue::Value(limit) => Some(limit as f64),
             LimitValue::Unlimited => None,
         });
+        let now = SystemTime::now().duration_since(UNIX_EPOCH).ok().map(|time| time.as_secs_f64());
         for (name, help, value) in [
+            ("sandkeeper_wall_clock_seconds", "Unix time by this machine's clock", now),
             ("process_start_time_seconds", "Unix time at which the process started", started),
             ("process_resident_memory_bytes", "Resident memory", Some(resident as f64)),
             ("process_virtual_memory_bytes", "Virtual memory", Some(stat.vsize as f64)),

@@ -5,6 +5,7 @@ use smol_str::SmolStr;
 
 use super::egress::{EgressCommand, EgressEvent};
 use super::principal::Role;
+use super::protection::ProtectionChange;
 use super::quota::{Quota, QuotaChange};
 use super::rules::{RulesChange, SandboxRules};
 use super::sealed::Reencryption;
@@ -12,8 +13,8 @@ use super::ssh::{SshCommand, SshEvent};
 use super::token::{Joined, MAX_JOIN_TTL_NANOS, MAX_JOIN_USES, Rotation, TokenSpec};
 use crate::ids::{Digest, Label, Timestamp};
 use crate::version::{
-    BOXES_SINCE, DERIVED_ACCESS_SINCE, DISPOSABLE_AGENTS_SINCE, KEY_ROTATION_SINCE, SECURITY_SINCE,
-    TEAMS_SINCE,
+    BOXES_SINCE, DERIVED_ACCESS_SINCE, DISPOSABLE_AGENTS_SINCE, KEY_ROTATION_SINCE, PROTECTION_SINCE,
+    SECURITY_SINCE, TEAMS_SINCE,
 };
 
 /// An access control command.
@@ -86,6 +87,8 @@ pub enum AccessCommand {
     },
     /// Replace encrypted values by the same values under another key. A record that has changed since is skipped.
     Reencrypt(Vec<Reencryption>),
+    /// Change how the cluster is protected.
+    Protect(ProtectionChange),
 }
 
 /// What happened to access.
@@ -156,6 +159,8 @@ pub enum AccessEvent {
     },
     /// Records have their values under another key. Nothing else about them changes, not even their revisions.
     Reencrypted(Vec<Reencryption>),
+    /// The protection of the cluster has changed.
+    ProtectionChanged(ProtectionChange),
 }
 
 impl AccessCommand {
@@ -175,6 +180,7 @@ impl AccessCommand {
             Self::Ssh(SshCommand::AddSigned { .. }) => DERIVED_ACCESS_SINCE,
             Self::Ssh(_) => BOXES_SINCE,
             Self::Reencrypt(_) => KEY_ROTATION_SINCE,
+            Self::Protect(_) => PROTECTION_SINCE,
             Self::Egress(command) => command.min_cluster_version(),
             _ => SECURITY_SINCE,
         }
@@ -188,11 +194,24 @@ fn is_long_lived(spec: &TokenSpec, ttl: Option<i64>) -> bool {
 }
 
 impl AccessEvent {
+    /// Whether it takes access away, which the restore of an earlier backup would give back.
+    pub(crate) fn is_revocation(&self) -> bool {
+        matches!(
+            self,
+            Self::TokenRevoked(_)
+                | Self::TokenRotated { .. }
+                | Self::CertificatesRevoked { .. }
+                | Self::Secured { .. }
+                | Self::Ssh(SshEvent::KeyRemoved { .. })
+        )
+    }
+
     pub(crate) fn min_cluster_version(&self) -> u32 {
         match self {
             Self::QuotaChanged { .. } | Self::TokenRotated { .. } | Self::SigningKeySet { .. } => TEAMS_SINCE,
             Self::Ssh(_) => BOXES_SINCE,
             Self::Reencrypted(_) => KEY_ROTATION_SINCE,
+            Self::ProtectionChanged(_) => PROTECTION_SINCE,
             Self::Egress(event) => event.min_cluster_version(),
             _ => SECURITY_SINCE,
         }

@@ -7,10 +7,13 @@ use crate::access::{AccessEvent, Quota, SandboxRules, SshEvent, SshKey, SshKeyId
 use crate::ids::{Label, Timestamp};
 use crate::limits::MAX_JOIN_USES;
 use crate::state::{AccessRecord, SshRecord, SshTable, State};
-use crate::version::TIME_CORRECTIONS_SINCE;
+use crate::version::{PROTECTION_SINCE, TIME_CORRECTIONS_SINCE};
 
 impl State {
     pub(super) fn apply_to_access(&mut self, event: &AccessEvent, time: Timestamp) {
+        if event.is_revocation() && self.cluster_version() >= PROTECTION_SINCE {
+            self.put_access(&AccessRecord::LastRevocation(self.revision()));
+        }
         let record = match event {
             AccessEvent::TokenCreated { spec, expires } => {
                 assert!(self.token(&spec.name).is_none(), "token {} is created twice", spec.name);
@@ -86,6 +89,9 @@ impl State {
                     self.reencrypt(record).expect("only values that exist are encrypted again");
                 }
                 return;
+            }
+            AccessEvent::ProtectionChanged(change) => {
+                AccessRecord::Protection(Arc::new(self.protection().after(change)))
             }
             AccessEvent::Ssh(event) => return self.apply_to_ssh(event),
             AccessEvent::Egress(event) => return self.apply_to_egress(event),

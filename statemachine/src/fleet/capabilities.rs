@@ -196,6 +196,10 @@ impl Capabilities {
     pub const KEEP_LAYERS: &str = "keep-layers";
     /// The agent runs a job in the namespace that has claimed a warm instance.
     pub const CLAIM_NAMESPACE: &str = "claim-namespace";
+    /// No sandbox of the agent has the host's root.
+    pub const UNPRIVILEGED_ROOT: &str = "unprivileged-root";
+    /// The agent's machine is disposable, and need not be waited for.
+    pub const EPHEMERAL: &str = "ephemeral";
     /// Every sandbox of the agent is a virtual machine.
     pub const VIRTUAL_MACHINES: &str = "virtual-machines";
 

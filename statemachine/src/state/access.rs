@@ -11,10 +11,10 @@ use super::digest::RecordSum;
 use super::egress::{EgressRecord, EgressTable};
 use super::ssh::{SshRecord, SshTable};
 use crate::access::{
-    Quota, SandboxRules, SshHostKey, SshKey, SshKeyId, SshKeyOrigin, Token, TokenId, TokenState,
+    Protection, Quota, SandboxRules, SshHostKey, SshKey, SshKeyId, SshKeyOrigin, Token, TokenId, TokenState,
 };
 use crate::encoding::digest_of;
-use crate::ids::{Digest, Label, Timestamp};
+use crate::ids::{Digest, Label, Revision, Timestamp};
 
 #[derive(Clone, Debug, Default)]
 #[cfg_attr(test, derive(PartialEq))]
@@ -29,6 +29,8 @@ pub(crate) struct AccessTable {
     default_quota: Option<Quota>,
     /// The rules of the quotas that have any. None: of the default quota.
     rules: OrdMap<Option<Label>, Arc<SandboxRules>>,
+    protection: Option<Arc<Protection>>,
+    last_revocation: Option<Revision>,
     ssh: SshTable,
     pub(super) egress: EgressTable,
     token_hashes: OrdMap<[u8; 32], Arc<Token>>,
@@ -46,6 +48,8 @@ pub(crate) enum AccessRecord {
     DefaultQuota(Quota),
     Rules(Option<Label>, Arc<SandboxRules>),
     RevokedAt(SmolStr, Timestamp),
+    Protection(Arc<Protection>),
+    LastRevocation(Revision),
 }
 
 impl AccessRecord {
@@ -72,6 +76,8 @@ impl AccessTable {
             .chain(self.default_quota.map(AccessRecord::DefaultQuota))
             .chain(self.rules.iter().map(|(of, rules)| AccessRecord::Rules(of.clone(), Arc::clone(rules))))
             .chain(self.revoked_at.iter().map(|(who, time)| AccessRecord::RevokedAt(who.clone(), *time)))
+            .chain(self.protection.clone().map(AccessRecord::Protection))
+            .chain(self.last_revocation.map(AccessRecord::LastRevocation))
     }
 
     pub(super) fn add_to(&self, sum: &mut RecordSum) {
@@ -83,6 +89,21 @@ impl State {
     /// Whether the cluster requires credentials.
     pub fn is_secured(&self) -> bool {
         self.access.secured
+    }
+
+    /// Whether the cluster is hardened, and which keys restore its backups.
+    pub fn protection(&self) -> Protection {
+        self.access.protection.as_deref().cloned().unwrap_or_default()
+    }
+
+    /// Whether machines that join are hardened.
+    pub fn is_hardened(&self) -> bool {
+        self.access.protection.as_ref().is_some_and(|protection| protection.hardened == Some(true))
+    }
+
+    /// The revision at which a token, a certificate or an SSH key was last revoked. 0: none was, from version 19 on.
+    pub fn last_revocation(&self) -> Revision {
+        self.access.last_revocation.unwrap_or(0)
     }
 
     /// A token by its name.
@@ -104,6 +125,17 @@ impl State {
     /// All tokens, by name.
     pub fn tokens(&self) -> impl ExactSizeIterator<Item = &Token> {
         self.access.tokens.values().map(Arc::as_ref)
+    }
+
+    /// The tokens that expire within a week, and were issued or rotated at least two weeks before that. A token with a
+    /// shorter lifetime is meant to expire.
+    pub fn expiring_tokens(&self, now: Timestamp) -> impl Iterator<Item = &Token> {
+        const WEEK: i64 = 7 * 24 * 3600 * 1_000_000_000;
+        self.tokens().filter(move |token| {
+            let issued = token.rotation.as_ref().map_or(token.created, |rotation| rotation.time);
+            let is_due = |end: Timestamp| end <= now.plus(WEEK) && issued.plus(2 * WEEK) <= end;
+            token.expires.is_some_and(is_due) && self.token_state(token, now) == TokenState::Active
+        })
     }
 
     /// Whether a token works at `now`. A token of a backup may have been revoked after the backup was taken.
@@ -233,6 +265,12 @@ impl State {
                 .quotas
                 .insert(namespace.clone(), *quota)
                 .map(|old| AccessRecord::Quota(namespace.clone(), old)),
+            AccessRecord::Protection(protection) => {
+                table.protection.replace(Arc::clone(protection)).map(AccessRecord::Protection)
+            }
+            AccessRecord::LastRevocation(revision) => {
+                table.last_revocation.replace(*revision).map(AccessRecord::LastRevocation)
+            }
             AccessRecord::Ssh(record) => table.ssh.put(record).map(AccessRecord::Ssh),
             AccessRecord::Egress(record) => table.egress.put(record).map(AccessRecord::Egress),
             AccessRecord::DefaultQuota(quota) => {

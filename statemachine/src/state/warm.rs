@@ -2,7 +2,8 @@
 //!
 //! A new specification begins a *rollout*: the outdated instances stay claimable until ready ones have replaced them. The
 //! API reports the update or build as complete only after that, so no later create gets the old specification. Any other
-//! change of the template ends the rollout at once, and so does the failure of a new instance.
+//! change of the template ends the rollout at once. If new instances fail, the rollout *stalls*: the API responds with that
+//! problem, and the outdated instances stay claimable until a new one is ready.
 
 use std::collections::BTreeSet;
 
@@ -15,9 +16,13 @@ use crate::ids::{AgentId, Label, Revision, SandboxId, Timestamp};
 use crate::image::{Build, BuildProgress};
 use crate::spec::SandboxSpec;
 use crate::spec::named_template::TemplateName;
+use crate::version::KEPT_POOLS_SINCE;
 
 /// How long after its back-off a full pool still shows its last failure, in nanoseconds.
 const FAILURE_SHOWN: i64 = 10_000_000_000;
+/// Ends the problem of a pool whose rollout has stalled.
+const OUTDATED_SERVE: &str =
+    "creates still claim the instances from before the update, until a new one is ready";
 /// The first cluster version in which every node waits for a rollout before it responds.
 const ROLLOUTS_SINCE: u32 = 17;
 
@@ -124,7 +129,22 @@ pub struct PoolStatus {
     pub retry_at: Option<Timestamp>,
 }
 
+impl PoolStatus {
+    /// The status of a pool whose new instances are too slow for the caller of an update to wait for them.
+    #[must_use]
+    pub fn still_rolling_out(self) -> Self {
+        Self { problem: format!("no new instance is ready yet; {OUTDATED_SERVE}"), ..self }
+    }
+}
+
 impl State {
+    /// Whether a template has outdated instances that can be claimed, and no ready one to replace them.
+    pub fn has_only_outdated_instances(&self, template: &NamedTemplate) -> bool {
+        self.cluster_version() >= KEPT_POOLS_SINCE
+            && self.pool_size(template).0 == 0
+            && self.outdated_instances(template).next().is_some()
+    }
+
     /// The status of a template's pool at `now`.
     pub fn pool_status(&self, template: &NamedTemplate, now: Timestamp) -> PoolStatus {
         let (target, (ready, starting)) = (template.target(now), self.pool_size(template));
@@ -139,13 +159,18 @@ impl State {
             .filter(|backoff| is_building || ready < target || now < backoff.until.plus(FAILURE_SHOWN));
         let blocked = template.blocked.as_ref().filter(|_| is_building || ready + starting < target);
         let problem = blocked.map(|blocked| &blocked.reason).or(backoff.map(|backoff| &backoff.reason));
+        let outdated = self.outdated_instances(template).count() as u32;
+        let problem = match problem {
+            Some(problem) if outdated > 0 => format!("{problem}; {OUTDATED_SERVE}"),
+            problem => problem.cloned().unwrap_or_default(),
+        };
         PoolStatus {
             target,
-            ready: ready + self.outdated_instances(template).count() as u32,
+            ready: ready + outdated,
             starting,
             memory_snapshot,
             failures: backoff.map_or(0, |backoff| backoff.failures),
-            problem: problem.cloned().unwrap_or_default(),
+            problem,
             retry_at: backoff.map(|backoff| backoff.until).filter(|until| *until > now),
         }
     }
@@ -178,14 +203,15 @@ impl State {
     }
 
     fn allows_rollout(&self, template: &NamedTemplate) -> bool {
+        let is_stalled = || self.cluster_version() >= KEPT_POOLS_SINCE && self.pool_size(template).0 == 0;
         template.revision == template.version
-            && template.backoff.is_none()
+            && (template.backoff.is_none() || is_stalled())
             && self.cluster_version() >= ROLLOUTS_SINCE
             && self.unconfirmed_restore().is_none()
     }
 
     /// Whether a create may still claim an instance of a template from before `version`.
-    pub fn is_rolling_out(&self, name: &TemplateName, version: Revision) -> bool {
+    pub(crate) fn has_outdated_instances(&self, name: &TemplateName, version: Revision) -> bool {
         // An outdated instance that is starting may become ready before housekeeping terminates it.
         self.template(name).is_some_and(|template| {
             self.allows_rollout(template)
@@ -193,7 +219,13 @@ impl State {
         })
     }
 
-    /// Whether a create may still claim an instance with the image that a finished build has replaced.
+    /// Whether instances of a template from before `version` are still being replaced. A stalled rollout does not count.
+    pub fn is_rolling_out(&self, name: &TemplateName, version: Revision) -> bool {
+        self.has_outdated_instances(name, version)
+            && self.template(name).is_some_and(|template| template.backoff.is_none())
+    }
+
+    /// Like [`Self::is_rolling_out`], for the instances with the image that a finished build has replaced.
     pub fn is_rolling_out_build(&self, namespace: &Label, build: &Build) -> bool {
         let BuildProgress::Finished(time, result) = &build.progress else { return false };
         let Ok(digest) = &result.image else { return false };
@@ -201,8 +233,9 @@ impl State {
             .templates
             .iter()
             .map(|name| TemplateName { namespace: namespace.clone(), name: name.clone() });
-        let templates =
-            names.filter_map(|name| self.template(&name)).filter(|found| self.allows_rollout(found));
+        let templates = names
+            .filter_map(|name| self.template(&name))
+            .filter(|found| self.is_rolling_out(&found.name, found.version));
         let groups = templates.flat_map(|template| self.groups_before(&template.name, template.version));
         groups.flat_map(|group| group.0.iter().flatten()).any(|(_, id)| {
             let instance = self.indexed_sandbox(id);

@@ -2,10 +2,11 @@
 
 use sandkeeper_proto::v1;
 
+use super::access::IDEMPOTENT;
 use crate::backup::BackupStream;
 use crate::client::{Client, Kind, Selection};
 use crate::error::ClientError;
-use crate::versions::BACKUP_SCHEDULE;
+use crate::versions::{BACKUP_SCHEDULE, PROTECTION};
 
 impl Client {
     /// Returns a node's view of itself and the cluster. Works without a leader.
@@ -75,6 +76,34 @@ impl Client {
     ) -> Result<v1::SetBackupScheduleResponse, ClientError> {
         self.require_version(BACKUP_SCHEDULE, "a schedule of backups").await?;
         self.unary(Kind::SHORT, &v1::SetBackupScheduleRequest { schedule }).await
+    }
+
+    /// Returns whether the cluster is hardened, and which keys are saved. A node older than release 0.5.0 knows neither.
+    pub async fn get_protection(&self) -> Result<v1::GetProtectionResponse, ClientError> {
+        match self.unary(Kind::SHORT, &v1::GetProtectionRequest {}).await {
+            Err(error) if error.code() == Some(tonic::Code::Unimplemented) => {
+                Ok(v1::GetProtectionResponse::default())
+            }
+            response => response,
+        }
+    }
+
+    /// Hardens the machines that join, or records that the keys are saved.
+    pub async fn set_protection(
+        &self,
+        request: v1::SetProtectionRequest,
+    ) -> Result<v1::SetProtectionResponse, ClientError> {
+        self.require_version(PROTECTION, "a record of hardening and saved keys").await?;
+        self.unary(IDEMPOTENT, &request).await
+    }
+
+    /// Writes keys to the TLS directory of the node that responds. Choose that node with [`Self::on_server`].
+    pub async fn install_keys(
+        &self,
+        request: &v1::InstallKeysRequest,
+    ) -> Result<v1::InstallKeysResponse, ClientError> {
+        self.require_version(PROTECTION, "a rotation with one command").await?;
+        self.unary(IDEMPOTENT, request).await
     }
 
     /// Confirms a restore. Running sandboxes that are not in the restored state are then terminated, and those in it

@@ -4,10 +4,10 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 use sandkeeper_control_consensus::raft::snapshots::SnapshotHeader;
-use sandkeeper_control_leader::secrets::{Keys, key_id_of};
+use sandkeeper_control_leader::secrets::{Keys, escrow, key_id_of};
 use sandkeeper_control_log::storage::identity::NodeIdentity;
 use sandkeeper_control_log::storage::snapshot::SnapshotStore;
-use sandkeeper_statemachine::State;
+use sandkeeper_statemachine::{Protection, State};
 
 use crate::backup::{BackupError, BackupInfo, info, read};
 
@@ -22,10 +22,19 @@ pub struct Contents {
     pub root: Option<String>,
     pub tokens: usize,
     pub templates: usize,
+    pub protection: Protection,
     key_ids: BTreeSet<String>,
 }
 
 impl Contents {
+    /// This text of a `secrets.key`, with the backup's escrowed keys that one of the roots' private keys opens.
+    ///
+    /// # Errors
+    /// If the text is not a key file.
+    pub fn with_escrowed_keys(&self, key_file: &str, root_keys: &[String]) -> Result<String, String> {
+        escrow::withdraw(key_file, &self.protection, root_keys)
+    }
+
     /// The ids of the keys that it needs, and that this text of a `secrets.key` lacks.
     ///
     /// # Errors
@@ -51,6 +60,7 @@ pub fn examine(path: &Path) -> Result<Contents, BackupError> {
         root: state.backups().root,
         tokens: state.tokens().len(),
         templates: state.templates().count(),
+        protection: state.protection(),
         key_ids: key_ids(&state),
     })
 }

@@ -1,12 +1,14 @@
 //! The leader's scheduled backups to an object store.
 //!
 //! A backup is due one interval after the newest one in the store. A change of leader therefore neither skips a backup
-//! nor adds one. The results are replicated only so that every node can report them.
+//! nor adds one. One is also due while the newest lacks a revocation, which its restore would undo.
+//! The results are replicated only so that every node can report them.
 
 use std::error::Error;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use parking_lot::Mutex;
 use sandkeeper_async::{Backoff, try_blocking};
 use sandkeeper_control_api::services::Api;
 use sandkeeper_control_consensus::clock::{Clocks, LeaderClock};
@@ -18,11 +20,12 @@ use sandkeeper_control_consensus::replica::View;
 use sandkeeper_control_leader::commands::Commands;
 use sandkeeper_control_log::storage::describe;
 use sandkeeper_statemachine::{
-    Actor, BACKUPS_SINCE, BackupChange, BackupSettings, Command, Request, StoredBackup, Term, Timestamp,
+    Actor, BACKUPS_SINCE, BackupChange, BackupSettings, Command, Request, Revision, StoredBackup, Term,
+    Timestamp,
 };
 use sandkeeper_store::{BackupId, BackupStore};
 use tokio::sync::OnceCell;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, error, info};
 use uuid::Uuid;
@@ -34,6 +37,11 @@ const SNAPSHOT_DEADLINE: Duration = Duration::from_mins(15);
 /// The delay after a failure doubles from the first of these to the second, but never exceeds the interval.
 const FIRST_RETRY: Duration = Duration::from_secs(5);
 const LONGEST_RETRY: Duration = Duration::from_mins(5);
+
+/// How long a backup waits after a revocation, because several often come together.
+const REVOCATION_DELAY: Duration = Duration::from_secs(2);
+/// Backups for revocations take at most this share of the time, which matters with a large state.
+const REVOCATION_SHARE: u32 = 10;
 
 type Failure = Box<dyn Error + Send + Sync>;
 
@@ -54,6 +62,8 @@ struct Run {
     store: OnceCell<BackupStore>,
     /// Whether the cluster's version has a record of the results.
     records: bool,
+    /// How long the latest backup took.
+    duration: Mutex<Duration>,
 }
 
 impl ScheduledBackups {
@@ -69,7 +79,12 @@ impl ScheduledBackups {
             let schedule = self.own.clone().or_else(|| schedule_of(settings.as_ref()?));
             let interval = schedule.as_ref().map_or(0.0, |schedule| schedule.interval.as_secs_f64());
             self.metrics.backups.interval.set(interval);
-            let run = schedule.map(|schedule| Run { schedule, store: OnceCell::new(), records });
+            let run = schedule.map(|schedule| Run {
+                schedule,
+                store: OnceCell::new(),
+                records,
+                duration: Mutex::default(),
+            });
             let working = async {
                 match &run {
                     Some(run) => {
@@ -134,6 +149,17 @@ impl ScheduledBackups {
         UNIX_EPOCH + Duration::from_nanos(u64::try_from(now.0).unwrap_or(0))
     }
 
+    /// Returns soon after the state has a revocation that is later than `revision`.
+    async fn revocation_after(&self, revision: Revision, run: &Run) {
+        let mut views = self.raft.replica().subscribe();
+        if views.wait_for(|view| view.state.last_revocation() > revision).await.is_err() {
+            // The node is stopping.
+            return std::future::pending().await;
+        }
+        let pause = *run.duration.lock() * REVOCATION_SHARE;
+        sleep(REVOCATION_DELAY.max(pause)).await;
+    }
+
     /// Waits until a backup is due, takes it, and deletes the oldest ones.
     async fn next_backup(
         &self,
@@ -160,16 +186,19 @@ impl ScheduledBackups {
         let backups = store.list(cluster).await?;
         // A backup with a date in the future must not hold up the schedule.
         let now = self.time_of(clock);
-        let newest = backups.iter().map(|(id, _)| id.time).rfind(|time| *time <= now);
-        if let Some(newest) = newest {
-            self.metrics.backups.succeeded_at(newest);
-            let wait = interval.saturating_sub(now.duration_since(newest).unwrap_or_default());
+        let earlier: Vec<_> = backups.iter().map(|(id, _)| *id).filter(|id| id.time <= now).collect();
+        if let Some(newest) = earlier.last() {
+            self.metrics.backups.succeeded_at(newest.time);
+            let wait = interval.saturating_sub(now.duration_since(newest.time).unwrap_or_default());
             if !wait.is_zero() {
-                self.record(term, run, stored(newest)).await;
-                sleep(wait).await;
+                self.record(term, run, stored(newest.time)).await;
+                // Either ends the wait.
+                _ = timeout(wait, self.revocation_after(newest.revision, run)).await;
             }
         }
 
+        let began = Instant::now();
+        self.api.escrow_for_backup(Actor::Leader, began + READ_DEADLINE).await;
         if let Some(credentials) = self.raft.security().credentials() {
             self.record(term, run, BackupChange::Root(credentials.ca_fingerprint())).await;
         }
@@ -185,10 +214,24 @@ impl ScheduledBackups {
         self.record(term, run, stored(time)).await;
         self.metrics.backups.succeeded_at(time);
         info!(url = id.url(url), bytes = file.length(), "stored a scheduled backup");
-        let pruned = store.prune(id, *keep).await;
+        *run.duration.lock() = began.elapsed();
+        let pruned = async {
+            if let Some(superseded) = superseded(&earlier, id, *interval) {
+                store.delete(superseded).await?;
+            }
+            store.prune(id, *keep).await
+        };
+        let pruned = pruned.await;
         pruned.map_err(|error| format!("the backup is stored, but older ones were not deleted: {error}"))?;
         Ok(())
     }
+}
+
+/// The latest of the `earlier` backups, if it and `new` are both within one interval of the one before. Many revocations
+/// would otherwise displace all older backups.
+fn superseded(earlier: &[BackupId], new: BackupId, interval: Duration) -> Option<BackupId> {
+    let [.., before, latest] = earlier else { return None };
+    (new.time < before.time + interval && latest.revision < new.revision).then_some(*latest)
 }
 
 /// None if this release cannot use the store, which the node that accepted the settings could.
@@ -199,4 +242,26 @@ fn schedule_of(settings: &BackupSettings) -> Option<BackupSchedule> {
     schedule.interval = Duration::from_nanos(settings.interval.unsigned_abs());
     schedule.keep = settings.keep as usize;
     Some(schedule)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_revocation_each_minute_leaves_about_one_backup_for_each_interval() {
+        let mut kept = Vec::new();
+        for minute in 0..600 {
+            let new = BackupId {
+                time: UNIX_EPOCH + Duration::from_mins(minute),
+                revision: minute,
+                cluster: Uuid::nil(),
+            };
+            let superseded = superseded(&kept, new, Duration::from_hours(1));
+            kept.retain(|id| Some(*id) != superseded);
+            kept.push(new);
+        }
+        assert_eq!(kept.len(), 12);
+        assert_eq!((kept[0].revision, kept[11].revision), (0, 599));
+    }
 }

@@ -89,6 +89,7 @@ pub(super) fn needs(command: &Command) -> Needs<'_> {
             | AccessCommand::RevokeToken(_)
             | AccessCommand::RevokeCertificates { .. }
             | AccessCommand::Reencrypt(_)
+            | AccessCommand::Protect(_)
             | AccessCommand::Egress(EgressCommand::RotateAuthority(_))
             | AccessCommand::Secure { .. } => Needs::Admin,
             AccessCommand::SetQuota { .. }

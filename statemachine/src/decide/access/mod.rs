@@ -13,7 +13,7 @@ mod tokens;
 
 use smol_str::SmolStr;
 
-use crate::access::{AccessCommand, AccessEvent, Credential, Reencryption, SshKeyOrigin};
+use crate::access::{AccessCommand, AccessEvent, Credential, ProtectionChange, Reencryption, SshKeyOrigin};
 use crate::context::DecisionContext;
 use crate::decide::Outcome;
 use crate::draft::{Cause, Draft};
@@ -46,6 +46,7 @@ impl Draft {
                 self.set_signing_key(cause, sealed, replaces.as_deref())
             }
             AccessCommand::Reencrypt(records) => Ok(self.reencrypt(cause, records)),
+            AccessCommand::Protect(change) => Ok(self.protect(cause, change)),
             AccessCommand::Ssh(command) => self.decide_ssh(cause, command),
             AccessCommand::Egress(command) => self.decide_egress(cause, command, context),
         }
@@ -61,6 +62,22 @@ impl Draft {
         if !records.is_empty() {
             let reason = format!("records: {}", records.len());
             self.push_access(cause, AccessEvent::Reencrypted(records), reason);
+        }
+        Outcome::Done
+    }
+
+    fn protect(&mut self, cause: &mut Cause, change: &ProtectionChange) -> Outcome {
+        let reason = match change {
+            ProtectionChange::Hardened(true) => "machines that join are hardened".to_owned(),
+            ProtectionChange::Hardened(false) => "machines that join are not hardened".to_owned(),
+            ProtectionChange::KeysSaved(_) => "the keys of the CA are saved".to_owned(),
+            ProtectionChange::Escrowed { current_key, .. } => {
+                format!("backups carry the secrets keys, of which {current_key} encrypts")
+            }
+        };
+        let before = self.state().protection();
+        if before.clone().after(change) != before {
+            self.push_access(cause, AccessEvent::ProtectionChanged(change.clone()), reason);
         }
         Outcome::Done
     }

@@ -139,7 +139,8 @@ impl Draft {
     /// Ends a rollout, if there is one, with an update that changes only the template's revision.
     fn end_rollout(&mut self, cause: &mut Cause, name: &TemplateName) {
         let state = self.state();
-        if let Some(template) = state.template(name).filter(|found| state.is_rolling_out(name, found.version))
+        if let Some(template) =
+            state.template(name).filter(|found| state.has_outdated_instances(name, found.version))
         {
             self.push_template(cause, name, TemplateChange::Updated { spec: None, warm: template.warm });
         }

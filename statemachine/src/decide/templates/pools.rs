@@ -206,6 +206,11 @@ impl Draft {
             }
             if let Err(rejection) = self.start_instance(template, TemplateStart::Warm, context) {
                 budget.checks = budget.checks.saturating_sub(self.state().agent_count());
+                if self.state().has_only_outdated_instances(template) && !needs_capacity(&rejection) {
+                    // Terminating the outdated instances would not help, and would leave the pool empty.
+                    let reason = format!("cannot start a warm instance: {rejection}");
+                    return self.record_failure(template, false, reason);
+                }
                 if self.state().outdated_instances(template).next().is_some() {
                     return self.make_room(template, budget);
                 }
@@ -284,19 +289,26 @@ impl Draft {
         let Some(template) = self.state().template(&name).filter(|now| now.version == origin.version) else {
             return;
         };
+        let template = template.clone();
         let now = self.next_time();
         let was_healthy = failed.status.running_since.is_some_and(|since| since.plus(HEALTHY) <= now);
+        let what = if failed.status.ever_ran { "stopped running" } else { "failed" };
+        self.record_failure(&template, was_healthy, format!("a warm instance {what}: {reason}"));
+    }
+
+    /// `was_healthy`: the failure begins a new series.
+    fn record_failure(&mut self, template: &NamedTemplate, was_healthy: bool, reason: String) {
+        let now = self.next_time();
         let failures = match recent_backoff(template, self) {
             Some(backoff) if now < backoff.until => return,
             Some(backoff) if !was_healthy => backoff.failures.saturating_add(1),
             _ => 1,
         };
         let until = now.plus(MAX_BACKOFF.min(SECOND << (failures - 1).min(16)));
-        let what = if failed.status.ever_ran { "stopped running" } else { "failed" };
-        let reason = bounded(format!("a warm instance {what}: {reason}"), MAX_REASON_BYTES);
+        let reason = bounded(reason, MAX_REASON_BYTES);
         self.push_template(
             &mut Cause::leader(),
-            &name,
+            &template.name,
             TemplateChange::InstanceFailed(Backoff { failures, until, reason }),
         );
     }
@@ -311,4 +323,20 @@ impl Draft {
 
 fn recent_backoff<'a>(template: &'a NamedTemplate, draft: &Draft) -> Option<&'a Backoff> {
     template.backoff.as_ref().filter(|backoff| draft.next_time() < backoff.until.plus(FAILURES_FORGOTTEN))
+}
+
+/// Whether an instance could start if others gave up their capacity or their quota.
+fn needs_capacity(rejection: &Rejection) -> bool {
+    match rejection {
+        Rejection::NoCapacity(shortage) => {
+            shortage.agents
+                > shortage.unavailable
+                    + shortage.labels
+                    + shortage.runtime
+                    + shortage.small
+                    + shortage.network
+        }
+        Rejection::QuotaExceeded { .. } | Rejection::TooManyVolumes(_) | Rejection::TooMuchKept => true,
+        _ => false,
+    }
 }

@@ -153,3 +153,86 @@ fn they_need_version_18_and_keep_their_bytes() {
         "2e00010173fd00b08ef01b000000022e0101662e020001026e312e030178010173fd00b08ef01b00000002010166010001026e31010178"
     );
 }
+
+fn protect(change: ProtectionChange) -> Command {
+    access(AccessCommand::Protect(change))
+}
+
+fn escrow(key_id: &str, roots: &[&str]) -> ProtectionChange {
+    let key = |root: &&str| EscrowedKey::new(key_id.to_owned(), (*root).to_owned(), "sealed".to_owned());
+    ProtectionChange::Escrowed {
+        own_root: roots[0].to_uppercase(),
+        roots: roots.iter().map(|root| (*root).to_owned()).collect(),
+        current_key: key_id.to_owned(),
+        keys: roots.iter().map(key).collect(),
+    }
+}
+
+#[test]
+fn escrowed_keys_last_as_long_as_their_root_and_are_bounded() {
+    let mut world = World::secured();
+    world.must(protect(escrow("k1", &["a"])));
+    world.must(protect(escrow("k2", &["b", "a"])));
+    let revision = world.state.revision();
+    world.must(protect(escrow("k2", &["b", "a"])));
+    assert_eq!(world.state.revision(), revision);
+    let protection = world.state.protection();
+    assert!(protection.has_key("k1", "a") && protection.has_key("k2", "b"));
+    assert_eq!(protection.saved_root.as_deref(), Some("A"));
+
+    for number in 0..=MAX_ESCROWED_KEYS {
+        world.must(protect(escrow(&number.to_string(), &["b"])));
+    }
+    let protection = world.state.protection();
+    assert_eq!(protection.escrowed_keys.len(), MAX_ESCROWED_KEYS);
+    assert!(!protection.has_key("k1", "a") && protection.has_key(&MAX_ESCROWED_KEYS.to_string(), "b"));
+    world.assert_snapshot_is_whole();
+}
+
+#[test]
+fn only_an_admin_changes_the_protection() {
+    let mut world = World::secured();
+    let operator = world.issue(spec("ops", Role::Operator, None), None);
+    assert_eq!(world.denied(&operator, protect(ProtectionChange::Hardened(true))), "PERMISSION_DENIED");
+    world.call(&admin(START), protect(ProtectionChange::Hardened(true))).unwrap();
+    assert!(world.state.is_hardened());
+}
+
+#[test]
+fn the_state_knows_its_latest_revocation() {
+    let mut world = World::secured();
+    world.issue(spec("ops", Role::Operator, None), None);
+    assert!(world.state.last_revocation() < world.state.revision());
+    for command in [
+        AccessCommand::RevokeToken(label("ops")),
+        AccessCommand::RevokeCertificates { identity: "agent/x".into() },
+    ] {
+        world.must(access(command));
+        assert_eq!(world.state.last_revocation(), world.state.revision());
+    }
+    world.assert_snapshot_is_whole();
+}
+
+#[test]
+fn the_protection_needs_version_19_and_keeps_its_bytes() {
+    let changes =
+        [ProtectionChange::Hardened(true), escrow("k", &["a"]), ProtectionChange::KeysSaved("B".into())];
+    let mut bytes = Vec::new();
+    for change in &changes {
+        let request = Request { actor: Actor::Leader, id: None, command: protect(change.clone()) };
+        assert_eq!(request.min_cluster_version(), 19);
+        encoding::encode_into(&AccessEvent::ProtectionChanged(change.clone()), &mut bytes);
+    }
+    encoding::encode_into(&changes.iter().fold(Protection::default(), Protection::after), &mut bytes);
+    assert_eq!(hex(&bytes), "PLACEHOLDER");
+}
+
+#[test]
+fn only_a_long_lived_token_counts_as_expiring_and_only_in_its_last_week() {
+    const DAY: i64 = YEAR / 365;
+    let mut world = World::secured();
+    world.issue(spec("job", Role::Operator, None), Some(DAY));
+    world.issue(spec("ops", Role::Operator, None), Some(30 * DAY));
+    let expiring = |days: i64| world.state.expiring_tokens(world.now.plus(days * DAY)).count();
+    assert_eq!([0, 22, 24, 31].map(expiring), [0, 0, 1, 0]);
+}

@@ -61,12 +61,46 @@ fn outdated_instances_are_never_claimed_once_their_rollout_has_ended() {
         assert!(!world.rolls_out() && !world.next_claim().1);
     }
 
-    let mut failing = updated(cluster(10));
-    failing.keep_house();
-    failing.report_all(Phase::Allocated, &ReportedState::StartFailed { reason: "no such program".into() });
     let mut older = World::of_version(TEAMS_SINCE);
     older.must(Command::RegisterAgent(Box::new(capable_agent("a1", 10))));
-    for world in [failing, updated(older)] {
-        assert_eq!((world.rolls_out(), world.next_claim()), (false, ("new".into(), false)));
+    let older = updated(older);
+    assert_eq!((older.rolls_out(), older.next_claim()), (false, ("new".into(), false)));
+}
+
+#[test]
+fn the_old_pool_outlasts_failing_instances_until_a_new_one_is_ready() {
+    let mut world = updated(cluster(10));
+    for _ in 0..3 {
+        world.keep_house();
+        world.report_all(Phase::Allocated, &ReportedState::StartFailed { reason: "no such program".into() });
+        world.keep_house();
+        world.report_all(Phase::Terminating, &ReportedState::Absent);
+        assert_eq!((world.rolls_out(), world.next_claim()), (false, ("old".into(), true)));
+        let pool = world.pool("py");
+        assert!(pool.ready == 4 && pool.problem.contains("from before the update"), "{pool:?}");
+        world.now = world.now.plus(60 * SECOND);
     }
+    let mut withdrawn = world.clone();
+    withdrawn.must(update("py", None, None));
+    assert_eq!(withdrawn.next_claim(), ("new".into(), false));
+
+    world.keep_house();
+    world.report_all(Phase::Allocated, &running());
+    assert_eq!(world.next_claim(), ("new".into(), true));
+}
+
+#[test]
+fn the_old_pool_outlasts_a_specification_that_no_agent_can_run() {
+    let mut world = cluster(4);
+    world.must(define("py", spec("old"), 4, 4));
+    world.settle();
+    let mut unplaceable = spec("new");
+    std::sync::Arc::make_mut(&mut unplaceable.instance.template).pool = label("nowhere");
+    world.must(update("py", Some(unplaceable), None));
+    for _ in 0..5 {
+        world.keep_house();
+        world.report_all(Phase::Terminating, &ReportedState::Absent);
+        world.now = world.now.plus(60 * SECOND);
+    }
+    assert_eq!((world.rolls_out(), world.pool("py").ready), (false, 4));
 }

@@ -382,6 +382,7 @@ fn kind_of(command: &Command) -> &'static str {
             AccessCommand::Ssh(SshCommand::Remove { .. }) => "remove_ssh_key",
             AccessCommand::Ssh(SshCommand::SignUp { .. }) => "sign_up_ssh_key",
             AccessCommand::Ssh(SshCommand::SetHostKey { .. }) => "set_ssh_host_key",
+            AccessCommand::Protect(_) => "set_protection",
             AccessCommand::Reencrypt(_) => "reencrypt_secrets",
             AccessCommand::Egress(EgressCommand::RotateAuthority(_)) => "rotate_egress_authority",
             AccessCommand::Egress(EgressCommand::SetSecret(_)) => "set_secret",

@@ -20,12 +20,15 @@ use super::status::{Answer, Problem, fault, rejected};
 
 /// The part of a deadline that is kept for ending a rollout, if that is less than half of it.
 const END_OF_ROLLOUT: Duration = Duration::from_secs(3);
+/// A caller with a deadline up to this wants the outdated instances gone, such as to withdraw a secret.
+const WITHDRAWING_DEADLINE: Duration = Duration::from_secs(30);
 
 impl Api {
-    /// Submits a command, and waits until no create can claim an instance that it has outdated. If the new instances are
-    /// not ready shortly before the deadline, it gives up the outdated ones.
+    /// Submits a command, and waits until no create can claim an instance that it has outdated. Shortly before the
+    /// deadline it gives up the outdated ones, unless no new one is ready and the caller has not chosen a short deadline.
     async fn roll_out(&self, request: CoreRequest, deadline: Instant) -> Result<Outcome, Status> {
         let actor = request.actor.clone();
+        let withdraws = deadline.saturating_duration_since(Instant::now()) <= WITHDRAWING_DEADLINE;
         let template = match self.submit(request, deadline).await? {
             Outcome::Template { template, .. } => template,
             other => return Ok(other),
@@ -41,6 +44,13 @@ impl Api {
                 pool: Box::new(view.state.pool_status(now, view.state.now(wall()))),
                 template,
             });
+        }
+        let state = self.parts().raft.replica().state();
+        if let Some(now) =
+            state.template(&template.name).filter(|now| !withdraws && state.has_only_outdated_instances(now))
+        {
+            let pool = state.pool_status(now, state.now(wall())).still_rolling_out();
+            return Ok(Outcome::Template { pool: Box::new(pool), template });
         }
         let action = TemplateAction::Update {
             expected_revision: None,

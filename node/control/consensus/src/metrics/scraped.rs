@@ -41,6 +41,7 @@ pub(super) struct Scraped {
     capacity_total: Numbers,
     capacity_allocated: Numbers,
     capacity_free: Numbers,
+    tokens_expiring: Number,
     requests: Number,
     request_bytes: Number,
     request_usage: Gauge<f64, AtomicU64>,
@@ -152,6 +153,11 @@ impl Scraped {
             "Capacity available to new sandboxes, by resource",
             self.capacity_free.clone(),
         );
+        to.register(
+            "tokens_expiring",
+            "Long-lived tokens that expire within 7 days",
+            self.tokens_expiring.clone(),
+        );
         to.register("requests_remembered", "Request ids retained for deduplication", self.requests.clone());
         to.register("request_table_bytes", "Memory of the retained request ids", self.request_bytes.clone());
         to.register(
@@ -188,6 +194,7 @@ impl Scraped {
         self.compute_raft(sources.status, sources.serves);
         self.compute_members(sources.status);
         self.compute_state(sources.state);
+        self.tokens_expiring.set(sources.state.expiring_tokens(sources.now).count() as u64);
         self.sessions.set(sources.sessions as u64);
         self.queue.set(sources.queue as u64);
         let log = sources.log;

@@ -4,7 +4,7 @@ use std::path::Path;
 use std::time::{Duration, SystemTime};
 
 use sandkeeper_async::try_blocking;
-use sandkeeper_pki::{Authority, Error, Kind, files};
+use sandkeeper_pki::{Authority, CertificateInfo, Error, Kind, files};
 use sandkeeper_transport::tls::Credentials;
 use tokio::time::sleep;
 use tracing::{info, warn};
@@ -14,6 +14,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Reads and checks the TLS directory of the node `name`. This blocks.
 pub(super) fn load(dir: &Path, name: &str) -> Result<Credentials, Error> {
+    replace_future_certificate(dir)?;
     let credentials = Credentials::load(dir)?;
     let invalid = |message| Error::Invalid(message).in_file(&dir.join(files::CERTIFICATE));
     let identity = credentials.identity();
@@ -31,6 +32,24 @@ pub(super) fn load(dir: &Path, name: &str) -> Result<Credentials, Error> {
         )));
     }
     Ok(credentials)
+}
+
+/// Replaces a certificate that the node has issued to itself while its clock was ahead. Nobody would accept it.
+fn replace_future_certificate(dir: &Path) -> Result<(), Error> {
+    // Loading the directory reports these errors with more detail.
+    let Ok(pem) = files::read(dir, files::CERTIFICATE) else { return Ok(()) };
+    let Ok(certificate) = CertificateInfo::from_pem(&pem) else { return Ok(()) };
+    let now = SystemTime::now();
+    if certificate.not_before <= now || !certificate.issued_by_sandkeeper {
+        return Ok(());
+    }
+    // If the issuer is from the future too, the clock is behind, and the certificate is right.
+    let issuer = Authority::load(dir)?.filter(|issuer| issuer.info().is_valid_at(now));
+    if let Some(issuer) = issuer.filter(|issuer| issuer.info().subject == certificate.issuer) {
+        files::write(dir, files::CERTIFICATE, &issuer.renew(&pem)?)?;
+        info!("replaced this node's certificate, which was not valid yet");
+    }
+    Ok(())
 }
 
 /// Renews the certificate whenever it is due. It never returns.
@@ -51,6 +70,9 @@ pub(super) async fn keep_renewing(credentials: &Credentials) {
 /// Returns whether it renewed the certificate. The key is kept, so only one file changes.
 fn renew_if_due(credentials: &Credentials) -> Result<bool, Error> {
     let dir = credentials.dir();
+    if SystemTime::now() < credentials.certificate().not_before {
+        replace_future_certificate(dir)?;
+    }
     // Somebody may be replacing the files, and the reload task reports an error that lasts.
     if credentials.reload().is_err() || !credentials.certificate().issued_by_sandkeeper {
         return Ok(false);
@@ -108,6 +130,22 @@ mod tests {
         let renewed = load(dir.path(), "a").unwrap().certificate();
         assert!(renewed.not_after > expired.not_after);
         assert_eq!(renewed.enrolled, expired.enrolled);
+    }
+
+    #[test]
+    fn a_cross_signed_issuer_serves_those_who_trust_either_root() {
+        let old = Authority::generate("prod").unwrap();
+        let new = Authority::generate("prod").unwrap();
+        let issuer = new.intermediate().unwrap();
+        let chain = issuer.certificate_pem().to_owned() + &old.cross_sign(&new).unwrap();
+        let dir = directory(&old, "node/a", Duration::from_hours(1));
+        let credentials = load(dir.path(), "a").unwrap();
+        Authority::from_pem(&chain, &issuer.key_pem()).unwrap().replace(dir.path()).unwrap();
+        assert!(renew_if_due(&credentials).unwrap());
+        assert!(!renew_if_due(&credentials).unwrap());
+        assert_eq!(credentials.ca_fingerprint(), old.info().fingerprint);
+        files::write(dir.path(), files::CA, new.certificate_pem()).unwrap();
+        assert_eq!(load(dir.path(), "a").unwrap().ca_fingerprint(), new.info().fingerprint);
     }
 
     #[test]

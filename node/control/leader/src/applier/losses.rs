@@ -9,7 +9,9 @@ use sandkeeper_control_consensus::raft::LeaderTerm;
 use sandkeeper_control_consensus::replica::Replica;
 use sandkeeper_control_consensus::wall_clock::wall;
 use sandkeeper_failpoints::{Mark, mark};
-use sandkeeper_statemachine::{Actor, AgentId, AgentStatus, Command, Incarnation, Request, State, Timestamp};
+use sandkeeper_statemachine::{
+    Actor, Agent, AgentId, AgentStatus, Capabilities, Command, Incarnation, Request, State, Timestamp,
+};
 use tokio::sync::watch;
 use tokio::time::{Instant, MissedTickBehavior, interval};
 use tokio_util::sync::CancellationToken;
@@ -30,6 +32,8 @@ const DEAF: Duration = Duration::from_secs(2);
 /// An agent that holds nothing is forgotten after being lost this long, so that short-lived machines do not fill the
 /// agent table. If it returns, it registers again.
 const FORGOTTEN_AFTER: Duration = Duration::from_hours(24);
+/// The same for an ephemeral worker. It covers a reboot, and ends before the alert on lost agents fires.
+const EPHEMERAL_FORGOTTEN_AFTER: Duration = Duration::from_mins(2);
 /// The most agents forgotten per check. Each takes one command.
 const FORGOTTEN_AT_ONCE: usize = 64;
 
@@ -154,22 +158,32 @@ fn keep_first_losses(state: &State, silent: &mut Vec<(AgentId, Incarnation)>, sh
     has_more
 }
 
-/// The agents to forget at `now`. Excludes cordoned agents and those that were lost together: forgetting these could
-/// resume the recovery of the others' sandboxes, which an operator must decide.
+/// The agents to forget at `now`. Excludes those that were lost together with one that holds something: forgetting them
+/// could resume the recovery of its sandboxes, which an operator must decide.
 fn forgotten(state: &State, now: Timestamp) -> Vec<&AgentId> {
-    let long = i64::try_from(FORGOTTEN_AFTER.as_nanos()).unwrap_or(i64::MAX);
-    let is_over = move |since: Timestamp| since.plus(long) <= now;
-    let lost = state.agents().filter(move |agent| {
-        agent.status == AgentStatus::Lost && !agent.cordoned && agent.lost_since.is_some_and(is_over)
-    });
-    // A pinned volume may have data that exists only on its agent.
-    let lost = lost.filter(|agent| state.disk_of(agent).volumes == 0).map(|agent| &agent.spec.agent_id);
-    let is_idle =
-        |id: &&_| state.held_by(id).next().is_none() && state.uncopied_layers_on(id).next().is_none();
-    let mut idle: Vec<_> = lost.filter(is_idle).collect();
+    let is_due = |agent: &&Agent| {
+        let is_ephemeral = agent.spec.effective_capabilities().features.contains(Capabilities::EPHEMERAL);
+        let wait = if is_ephemeral { EPHEMERAL_FORGOTTEN_AFTER } else { FORGOTTEN_AFTER };
+        let wait = i64::try_from(wait.as_nanos()).unwrap_or(i64::MAX);
+        // A cordon announces a machine's return, but an ephemeral worker also has one from its drain at shutdown.
+        agent.status == AgentStatus::Lost
+            && (is_ephemeral || !agent.cordoned)
+            && agent.lost_since.is_some_and(|since| since.plus(wait) <= now)
+    };
+    // A pinned volume or a kept layer may have data that exists only on its agent.
+    let is_idle = |agent: &&Agent| {
+        let id = &agent.spec.agent_id;
+        state.disk_of(agent).volumes == 0
+            && state.held_by(id).next().is_none()
+            && state.uncopied_layers_on(id).next().is_none()
+    };
+    let mut idle: Vec<_> =
+        state.agents().filter(is_due).filter(is_idle).map(|agent| &agent.spec.agent_id).collect();
     if !idle.is_empty() {
         let paused = state.recovery_paused();
-        idle.retain(|id| !paused.contains(*id));
+        if !paused.iter().filter_map(|id| state.agent(id)).all(|agent| is_idle(&agent)) {
+            idle.retain(|id| !paused.contains(*id));
+        }
     }
     idle
 }

@@ -28,6 +28,8 @@ pub struct Keys {
 
 struct Key {
     id: String,
+    /// The key as its file has it.
+    line: String,
     /// Derives a message's salt.
     salts: hmac::Key,
     /// Derives a message's key from its salt.
@@ -64,6 +66,11 @@ impl Keys {
     /// The ids of all keys, starting with the one that encrypts.
     pub fn ids(&self) -> impl Iterator<Item = &str> {
         self.all().map(|key| key.id.as_str())
+    }
+
+    /// The keys as their file has them, in the order of [`Self::ids`].
+    pub fn lines(&self) -> impl Iterator<Item = &str> {
+        self.all().map(|key| key.line.as_str())
     }
 
     /// Whether a text was sealed with the key that encrypts now.
@@ -110,6 +117,7 @@ impl Key {
             id: derive("sandkeeper secrets id").as_ref()[..ID_BYTES]
                 .iter()
                 .fold(String::new(), |id, byte| format!("{id}{byte:02x}")),
+            line: STANDARD.encode(bytes),
             salts: hmac::Key::new(HMAC_SHA256, derive("sandkeeper secrets salt").as_ref()),
             messages: hmac::Key::new(HMAC_SHA256, derive("sandkeeper secrets message").as_ref()),
         }

@@ -3,6 +3,7 @@
 //! The node that receives a request seals its secrets. The leader opens them only to send them to an agent.
 
 mod egress;
+pub mod escrow;
 mod host_key;
 mod keys;
 pub(crate) mod memory_keys;
@@ -96,7 +97,13 @@ impl Secrets {
         stop.run_until_cancelled(follow).await;
     }
 
-    async fn refresh(&self) -> Result<(), KeyFileError> {
+    /// The key file, which need not exist.
+    pub fn file(&self) -> Option<&Path> {
+        self.file.as_deref()
+    }
+
+    /// Reads the key file again.
+    pub async fn refresh(&self) -> Result<(), KeyFileError> {
         let Some(path) = &self.file else { return Ok(()) };
         let error = |reason, is_missing| KeyFileError { path: path.clone(), reason, is_missing };
         let owned = path.clone();

@@ -6,7 +6,9 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use sandkeeper_async::try_blocking;
 use sandkeeper_control_consensus::config::Config;
-use sandkeeper_pki::{Authority, CertificateInfo, Identity, Kind, Profile, files, request_key_digest};
+use sandkeeper_pki::{
+    Authority, CertificateInfo, Identity, Kind, Profile, files, request_key_digest, split_certificates,
+};
 use sandkeeper_proto::v1::certificate_service_server::CertificateService;
 use sandkeeper_proto::v1::{self};
 use sandkeeper_statemachine::{AccessCommand, AgentId, Command, Digest, Outcome, Rejection, Role, Timestamp};
@@ -52,7 +54,7 @@ impl CertificateService for Api {
         }
         // A damaged issuer must not hold up the CA bundle. Joins and renewals report it.
         let issuer = self.read_tls_dir(Authority::load).await.ok().flatten();
-        let issuer = issuer.map(|issuer| issuer.certificate_pem().to_owned()).unwrap_or_default();
+        let issuer = issuer.as_ref().map(without_cross_certificate).unwrap_or_default();
         Ok(Response::new(v1::GetTrustResponse { ca: credentials.ca_pem(), issuer }))
     }
 
@@ -109,7 +111,7 @@ impl CertificateService for Api {
 }
 
 impl Api {
-    fn own_credentials(&self) -> Result<&Credentials, Status> {
+    pub(in crate::services) fn own_credentials(&self) -> Result<&Credentials, Status> {
         self.parts().raft.security().credentials().ok_or_else(|| {
             precondition(format!("node {} has no certificates; restart it with --tls-dir", self.node_name()))
         })
@@ -159,6 +161,7 @@ impl Api {
     /// The files that a joining control node needs beside its certificate.
     async fn node_files(&self, authority: &Authority) -> Result<BTreeMap<String, String>, Status> {
         let chosen = self.parts().issuing.secrets_key_file.clone();
+        let signing_key = self.read_tls_dir(|dir| files::read_optional(dir, files::SIGNING_KEY));
         let secrets = self.read_tls_dir(move |dir| match chosen {
             Some(path) => files::read(Path::new(""), &path.to_string_lossy()).map(Some),
             None => files::read_optional(dir, files::SECRETS_KEY),
@@ -167,6 +170,7 @@ impl Api {
             (files::ISSUER_CERTIFICATE, Some(authority.certificate_pem().to_owned())),
             (files::ISSUER_KEY, Some(authority.key_pem())),
             (files::SECRETS_KEY, secrets.await?),
+            (files::SIGNING_KEY, signing_key.await?),
         ];
         Ok(all.into_iter().filter_map(|(name, contents)| Some((name.to_owned(), contents?))).collect())
     }
@@ -185,6 +189,14 @@ impl Api {
     fn cannot_issue(&self, why: &dyn std::fmt::Display) -> Status {
         precondition(format!("node {} cannot issue certificates: {why}", self.node_name()))
     }
+}
+
+/// The issuer's chain. Agents take the name of the root from its end, where a cross-certificate would name the old root.
+fn without_cross_certificate(issuer: &Authority) -> String {
+    let chain = issuer.certificate_pem();
+    // An issuer of ours is directly below its root.
+    let own = split_certificates(chain).ok().filter(|_| issuer.info().issued_by_sandkeeper);
+    own.map_or_else(|| chain.to_owned(), |mut certificates| certificates.swap_remove(0))
 }
 
 /// Validates the fields of a join.

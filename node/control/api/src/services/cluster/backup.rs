@@ -21,6 +21,7 @@ pub(in crate::services) type BackupStream = BoxStream<'static, Result<v1::Backup
 impl Api {
     /// A snapshot that contains everything that was acknowledged before the call.
     pub(in crate::services) async fn stream_backup(&self, call: Call) -> Result<BackupStream, Status> {
+        self.escrow_for_backup(call.actor.clone(), call.deadline).await;
         let read = self.read(None, call.deadline).await?;
         self.unless_stopped(self.snapshot(call.deadline)).await??;
         let parts = self.parts();

@@ -1,6 +1,8 @@
 //! `ClusterService`: the control nodes themselves.
 
 pub(super) mod backup;
+mod keys;
+mod protection;
 mod restore;
 
 use std::collections::BTreeMap;
@@ -185,6 +187,30 @@ impl ClusterService for Api {
         }))
     }
 
+    async fn get_protection(
+        &self,
+        request: Request<v1::GetProtectionRequest>,
+    ) -> Answer<v1::GetProtectionResponse> {
+        self.protection(&Call::of(&request, DEFAULT_DEADLINE)?).await.map(Response::new)
+    }
+
+    async fn set_protection(
+        &self,
+        request: Request<v1::SetProtectionRequest>,
+    ) -> Answer<v1::SetProtectionResponse> {
+        let call = Call::of(&request, DEFAULT_DEADLINE)?;
+        self.protect(&call, request.into_inner()).await.map(Response::new)
+    }
+
+    async fn install_keys(
+        &self,
+        request: Request<v1::InstallKeysRequest>,
+    ) -> Answer<v1::InstallKeysResponse> {
+        let call = Call::of(&request, DEFAULT_DEADLINE)?;
+        Box::pin(self.install(&call, request.into_inner())).await?;
+        Ok(Response::new(v1::InstallKeysResponse {}))
+    }
+
     async fn confirm_restore(
         &self,
         request: Request<v1::ConfirmRestoreRequest>,
@@ -257,6 +283,8 @@ impl ClusterService for Api {
             exposed: !secured && security.listens_beyond_loopback(),
             certificate_expire_time: security.expire_time(),
             unauthenticated_agents: uncertified.iter().take(NAMED_AGENTS).map(ToString::to_string).collect(),
+            lacks_hardening: !parts.activity_needs_grants
+                && parts.raft.replica().look(|view| view.state.is_hardened()),
             secrets_key_id: parts.secrets.key_id(),
             backups: parts.raft.replica().look(|view| self.backup_status(&view.state)),
         })))

@@ -202,6 +202,7 @@ pub(crate) fn event_type(kind: &EventKind) -> v1::EventType {
             AccessEvent::JoinTokenUsed { .. } => v1::EventType::JoinTokenUsed,
             AccessEvent::CertificatesRevoked { .. } => v1::EventType::CertificatesRevoked,
             AccessEvent::TokenRotated { .. } => v1::EventType::TokenRotated,
+            AccessEvent::ProtectionChanged(_) => v1::EventType::ProtectionChanged,
             AccessEvent::Reencrypted(_) => v1::EventType::SecretsReencrypted,
             AccessEvent::SigningKeySet { .. } => v1::EventType::SigningKeySet,
             AccessEvent::QuotaSet { .. } | AccessEvent::QuotaChanged { .. } => v1::EventType::QuotaSet,

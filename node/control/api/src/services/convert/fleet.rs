@@ -9,8 +9,8 @@ use sandkeeper_proto::v1;
 use sandkeeper_proto::v1::depart_agent_request::Step;
 use sandkeeper_statemachine::limits::MAX_TEXT_BYTES;
 use sandkeeper_statemachine::{
-    Actor, Agent, AgentId, AgentStatus, CallerId, Capacity, Command, Departure, DiskCapacity, Drain,
-    Incarnation, Phase, Rejection, Request, State,
+    Actor, Agent, AgentId, AgentStatus, CallerId, Capabilities, Capacity, Command, Departure, DiskCapacity,
+    Drain, Incarnation, Phase, Rejection, Request, State,
 };
 
 use super::create::duration;
@@ -148,10 +148,12 @@ pub fn agents<'a>(
         let id = &record.spec.agent_id;
         let drain = state.drain(id).map(drain_of);
         let is_paused = record.lost_since.is_some() && paused.contains(id);
+        let features = &record.spec.effective_capabilities().features;
         let pinned_layers = state.uncopied_layers_on(id).count() as u64;
         v1::Agent {
             drain,
             pinned_layers,
+            lacks_hardening: state.is_hardened() && !features.contains(Capabilities::UNPRIVILEGED_ROOT),
             ..agent(record, state.disk_of(record), session(id).as_deref(), is_paused)
         }
     };
@@ -216,6 +218,7 @@ fn agent(agent: &Agent, disk: DiskCapacity, session: Option<&Session>, recovery_
         recovery_paused,
         drain: None,
         pinned_layers: 0,
+        lacks_hardening: false,
         networks: spec
             .networks
             .iter()
