@@ -109,7 +109,21 @@ pub struct Offer {
     pub needs_nosuid: bool,
 }
 
-/// Checks the offers of an agent with this map of ids. No sandbox may reach the `private` paths. Blocks.
+/// Why an offer's directory cannot be reached now, such as a share that is not mounted. Blocks.
+pub fn unavailable(dir: &HostDir) -> Option<String> {
+    // A relative path is a mistake in the settings, which `check` refuses.
+    let error = dir.path.metadata().err().filter(|_| dir.path.is_absolute())?;
+    Some(format!(
+        "the host directory {} is not offered, because {} is unavailable: {error}; restore it or correct the offer \
+         ({}), and restart the agent",
+        dir.name,
+        dir.path.display(),
+        HostDir::SYNTAX
+    ))
+}
+
+/// Checks the offers of an agent with this map of ids, and leaves out those that are [`unavailable`]. No sandbox may reach
+/// the `private` paths. Blocks.
 pub fn check(dirs: &[HostDir], ids: IdMap, private: &[PathBuf]) -> Result<Vec<Offer>, String> {
     if dirs.len() > MAX_OFFERS {
         return Err(format!("--host-dir is given {} times; the limit is {MAX_OFFERS}", dirs.len()));
@@ -120,7 +134,9 @@ pub fn check(dirs: &[HostDir], ids: IdMap, private: &[PathBuf]) -> Result<Vec<Of
             format!("cannot offer {} as host directory {}: {why}", dir.path.display(), dir.name)
         })
     };
-    dirs.iter().enumerate().map(offer).collect()
+    let is_available =
+        |(_, dir): &(usize, &HostDir)| unavailable(dir).inspect(|why| tracing::warn!("{why}")).is_none();
+    dirs.iter().enumerate().filter(is_available).map(offer).collect()
 }
 
 fn check_against(dir: &HostDir, earlier: &[HostDir], all: &[HostDir]) -> Result<(), String> {
@@ -254,10 +270,10 @@ mod tests {
         };
         checked(&["a=$/a:rw", "a=$/a:namespace=other", "b=$/b"]).unwrap();
         checked(&["a=$/a", "inner=$/a/inner:rw"]).unwrap();
+        let offers = checked(&["gone=$/missing", "b=$/b"]).unwrap();
+        assert_eq!(offers.iter().map(|offer| &offer.dir.name).collect::<Vec<_>>(), ["b"]);
         for (texts, why) in [
-            (&["a=$/missing"][..], "No such file"),
-            (&["a=$/a:writable"], HostDir::SYNTAX),
-            (&["a=relative"], "absolute"),
+            (&["a=relative"][..], "absolute"),
             (&["a=$/agent"], "agent's own files"),
             (&["a=$/agent/data/work"], "agent's own files"),
             (&["a=$/a", "a=$/b"], "already offered"),

@@ -57,6 +57,8 @@ pub struct AgentConfig {
     pub activity_retention: Duration,
     /// Whether the control nodes that the cluster advertises are kept for the next start.
     pub remember_servers: bool,
+    /// Its machine is disposable, so the cluster forgets it soon after it is lost, unless it holds something.
+    pub ephemeral: bool,
     /// What it does when memory, disk space or inodes are nearly exhausted.
     pub on_pressure: OnPressure,
     /// The settings for volumes.
@@ -86,6 +88,7 @@ impl AgentConfig {
             max_tunnels: sandkeeper_transport::shares::DEFAULT_MAX_TUNNELS,
             activity_retention: Duration::from_hours(24),
             remember_servers: false,
+            ephemeral: false,
             on_pressure: OnPressure::default(),
             volumes: VolumesConfig::default(),
             tls: TlsConfig::default(),

@@ -110,6 +110,7 @@ impl Sessions {
         let declared = wire::capabilities(&config.runtime, volumes.is_some());
         let mut capabilities = wire::with_suspension(declared, runtime.can_freeze());
         capabilities.features.extend(runtime.features());
+        capabilities.features.extend(wire::machine_features(config));
         capabilities.features.extend(Activity::of(config, runtime).map(|_| activity::FEATURE.to_owned()));
         let hello = v1::Hello {
             agent_id: config.agent_id.clone(),
@@ -126,7 +127,7 @@ impl Sessions {
                 last: (*config.port_range.end()).into(),
             }),
             capabilities: Some(capabilities),
-            host_dirs: wire::host_dirs(&config.runtime),
+            host_dirs: wire::host_dirs(&runtime.host_dirs()),
             process_id: uuid::Uuid::new_v4().to_string(),
             summarizes: true,
             ..v1::Hello::default()

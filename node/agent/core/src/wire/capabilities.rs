@@ -2,7 +2,8 @@
 
 use sandkeeper_agent_base::host_dirs::HostDir;
 use sandkeeper_agent_base::spec::NetworkMode;
-use sandkeeper_agent_runtimes::config::{QEMU_CLASS, RuntimeConfig, class_names};
+use sandkeeper_agent_base::userns::is_rootless;
+use sandkeeper_agent_runtimes::config::{AgentConfig, QEMU_CLASS, RuntimeConfig, class_names};
 use sandkeeper_proto::v1;
 
 /// The agent runs sandboxes from an image.
@@ -72,6 +73,10 @@ const COMMIT: &str = "commit";
 const KEEP_FILES: &str = "keep-files";
 /// The agent keeps a container's writable layer for its next generation.
 const KEEP_LAYERS: &str = "keep-layers";
+/// No sandbox of the agent has the host's root.
+const UNPRIVILEGED_ROOT: &str = "unprivileged-root";
+/// The agent's machine is disposable.
+const EPHEMERAL: &str = "ephemeral";
 /// Each sandbox of the agent is a virtual machine.
 const VIRTUAL_MACHINES: &str = "virtual-machines";
 
@@ -125,15 +130,26 @@ pub(crate) fn capabilities(runtime: &RuntimeConfig, has_volumes: bool) -> v1::Ca
     v1::Capabilities { features: owned(features), runtime_classes: owned(classes) }
 }
 
-/// The directories that an agent with this runtime offers, without their paths.
-pub(crate) fn host_dirs(runtime: &RuntimeConfig) -> Vec<v1::HostDir> {
-    let RuntimeConfig::Oci(oci) = runtime else { return Vec::new() };
+/// The features that describe the agent's machine. No placement depends on them.
+pub(crate) fn machine_features(config: &AgentConfig) -> impl Iterator<Item = String> {
+    let is_unprivileged = match &config.runtime {
+        RuntimeConfig::Oci(oci) => (oci.userns || is_rootless()) && oci.host_programs.is_none(),
+        RuntimeConfig::Containerd(containerd) => containerd.userns,
+        RuntimeConfig::Qemu(_) => true,
+        RuntimeConfig::Process(_) | RuntimeConfig::Simulated(_) => false,
+    };
+    let features = [is_unprivileged.then_some(UNPRIVILEGED_ROOT), config.ephemeral.then_some(EPHEMERAL)];
+    features.into_iter().flatten().map(str::to_owned)
+}
+
+/// The directories that an agent offers, without their paths.
+pub(crate) fn host_dirs(offered: &[HostDir]) -> Vec<v1::HostDir> {
     let offer = |dir: &HostDir| v1::HostDir {
         name: dir.name.clone(),
         namespaces: dir.namespaces.iter().cloned().collect(),
         writable: dir.writable,
     };
-    oci.host_dirs.iter().map(offer).collect()
+    offered.iter().map(offer).collect()
 }
 
 /// Adds freezing, which depends on the host, and the features that all runtimes have.

@@ -22,7 +22,7 @@ mod reports;
 mod summary;
 mod volumes;
 
-pub(crate) use capabilities::{capabilities, host_dirs, with_suspension};
+pub(crate) use capabilities::{capabilities, host_dirs, machine_features, with_suspension};
 pub(crate) use reports::{inventory, message, pong, refusal, report, reports};
 pub(crate) use summary::summary;
 pub(crate) use volumes::volume_inventory;

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use sandkeeper_agent_base::boottime::BootTime;
+use sandkeeper_agent_base::host_dirs::HostDir;
 use sandkeeper_agent_base::lease::{LeaseFlusher, LeaseTerms};
 use sandkeeper_agent_base::logs::Clock;
 use sandkeeper_agent_base::spec::SandboxSpec;
@@ -44,6 +45,11 @@ impl<T: Lifecycle + Suspension + Tasks + Measurement> Runtime for T {}
 pub trait Resources: Send + Sync + 'static {
     /// The features that depend on what the runtime has found on this host.
     fn features(&self) -> Vec<String> {
+        Vec::new()
+    }
+
+    /// The host directories that it offers. Those that were missing at its start are left out.
+    fn host_dirs(&self) -> Vec<HostDir> {
         Vec::new()
     }
 

@@ -127,8 +127,9 @@ fn run(
     let mut command = command(dir, spec, container);
     command.arg("--log").arg(dir.path().join(LOG));
     command.args(["run", "--detach", "--bundle"]).arg(dir.path()).arg("--pid-file").arg(dir.path().join(PID));
-    // A user may have only 200 keys. The seccomp profile blocks all access to keyrings.
-    command.args((container.overlay.rootless || container.nesting.is_some()).then_some("--no-new-keyring"));
+    // A user other than root may have only 200 keys. The seccomp profile blocks all access to keyrings, and gVisor has none.
+    let has_key_quota = container.overlay.rootless || container.root != 0 || container.nesting.is_some();
+    command.args((has_key_quota && container.program.flavor != Flavor::Runsc).then_some("--no-new-keyring"));
     command.arg(&spec.sandbox.sandbox_id);
     // crun runs from a read-only mount, so that no container can overwrite it. Given this variable, it checks whether it
     // has one, instead of creating one and loading a second time.

@@ -467,7 +467,8 @@ fn with_pipe_owner(runtime: ContainerRuntime, ids: IdMap) -> ContainerRuntime {
     }
     let options =
         runtime.options.and_then(|options| Options::decode(&*options.value).ok()).unwrap_or_default();
-    let options = Options { io_uid: ids.host(0), io_gid: ids.host(0), ..options };
+    // All containers are one user of the host, who may have only 200 keys.
+    let options = Options { io_uid: ids.host(0), io_gid: ids.host(0), no_new_keyring: true, ..options };
     let options = Some(Any { type_url: Options::full_name(), value: options.encode_to_vec() });
     ContainerRuntime { options, ..runtime }
 }

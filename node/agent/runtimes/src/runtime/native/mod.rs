@@ -14,6 +14,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use sandkeeper_agent_base::host_dirs::HostDir;
 use sandkeeper_agent_base::logs::Clock;
 use sandkeeper_agent_base::spec::{NetworkMode, SandboxSpec};
 use sandkeeper_agent_base::table::Order;
@@ -91,6 +92,10 @@ impl NativeRuntime {
 impl Resources for NativeRuntime {
     fn features(&self) -> Vec<String> {
         self.containers.as_ref().map(|containers| containers.features()).unwrap_or_default()
+    }
+
+    fn host_dirs(&self) -> Vec<HostDir> {
+        self.containers.as_ref().map(|containers| containers.host_dirs()).unwrap_or_default()
     }
 
     fn guards(&self) -> Option<&Guards> {

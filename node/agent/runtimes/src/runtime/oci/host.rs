@@ -80,10 +80,8 @@ pub(super) fn find_programs(
         let path = find_program(name)
             .ok_or_else(|| format!("runtime class {class}: {name} was not found; {advice}"))?;
         let program = identify(&path)?;
-        if program.flavor == Flavor::Runsc && ids != IdMap::Identity {
-            return Err(format!(
-                "runtime class {class}: gVisor needs an agent that runs as root, without --userns"
-            ));
+        if program.flavor == Flavor::Runsc && matches!(ids, IdMap::Rootless(_)) {
+            return Err(format!("runtime class {class}: gVisor needs an agent that runs as root"));
         }
         programs.insert(class.clone(), program);
     }

@@ -35,7 +35,7 @@ use std::sync::{Arc, OnceLock};
 use nix::sys::resource::{Resource, getrlimit};
 use oci_spec::runtime::LinuxSeccomp;
 use parking_lot::Mutex;
-use sandkeeper_agent_base::host_dirs::{self, Offer};
+use sandkeeper_agent_base::host_dirs::{self, HostDir, Offer};
 use sandkeeper_agent_base::spec::{NetworkMode, SandboxSpec};
 use sandkeeper_agent_base::userns::{IdMap, is_rootless};
 use sandkeeper_agent_images::{Images, Slots};
@@ -173,6 +173,11 @@ impl Containers {
     pub(super) fn features(&self) -> Vec<String> {
         let resize = self.own_group.is_some().then(|| super::RESIZE.to_owned());
         resize.into_iter().chain(self.saver.iter().flat_map(memory::Saver::features)).collect()
+    }
+
+    /// See [`super::Resources::host_dirs`].
+    pub(super) fn host_dirs(&self) -> Vec<HostDir> {
+        self.host_dirs.iter().map(|offer| offer.dir.clone()).collect()
     }
 
     /// Rejects a sandbox of an unknown runtime class, or one with an option that this agent cannot enforce.

@@ -7,8 +7,9 @@ use std::fs;
 use std::io::{self, ErrorKind, PipeReader, Read as _};
 use std::net::Shutdown;
 use std::os::fd::AsFd as _;
+use std::os::unix::fs::PermissionsExt as _;
 use std::os::unix::net::UnixStream;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -126,8 +127,11 @@ impl<'a> Step<'a> {
         mounts.push(bind(to.to_owned(), download::TARGET, false));
         let sandbox = &self.shim.sandbox;
         let dir = self.containers.shims.guards.dir(&sandbox.sandbox_id);
-        let authorities =
-            if sandbox.authority.is_some() { Some(bundle_in(dir.path())) } else { host_bundle() };
+        let authorities = if sandbox.authority.is_some() {
+            Some(bundle_in(dir.path()))
+        } else {
+            self.copy_of_host_bundle()?
+        };
         mounts.extend(authorities.map(|path| bind(path, download::AUTHORITIES, true)));
         let mut config = self.prepare(empty.scratch_overlay(self.dir.path())?, "", &mounts, true)?;
         let process = &mut config["process"];
@@ -138,6 +142,15 @@ impl<'a> Step<'a> {
             limits.retain(|limit| limit["type"] != "RLIMIT_DATA");
         }
         fs::write(self.dir.oci_config(), config.to_string())
+    }
+
+    /// The host's authorities in a file that container root can read. The original may be for the host's root alone.
+    fn copy_of_host_bundle(&self) -> io::Result<Option<PathBuf>> {
+        let Some(original) = host_bundle() else { return Ok(None) };
+        let copy = self.dir.path().join("authorities.crt");
+        fs::copy(original, &copy)?;
+        fs::set_permissions(&copy, fs::Permissions::from_mode(0o644))?;
+        Ok(Some(copy))
     }
 
     /// Writes the shim's settings, and returns the OCI spec without a command.
