@@ -26,7 +26,7 @@ pub const BAR_EVERY: Duration = Duration::from_millis(120);
 /// The interval between progress lines when standard error is not a terminal.
 pub const PROGRESS_EVERY: Duration = Duration::from_secs(30);
 
-static REDIRECTION: OnceLock<fn(Vec<u8>)> = OnceLock::new();
+static REDIRECTION: OnceLock<fn(Severity, Vec<u8>)> = OnceLock::new();
 
 /// The output format.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
@@ -152,29 +152,37 @@ impl Pipe {
     }
 }
 
+/// How serious a message is.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Severity {
+    Note,
+    Warning,
+    Error,
+}
+
 /// Passes the lines for standard error to `write` from now on. Only the first call counts.
-pub fn redirect_messages(write: fn(Vec<u8>)) {
+pub fn redirect_messages(write: fn(Severity, Vec<u8>)) {
     REDIRECTION.get_or_init(|| write);
 }
 
 /// Writes a line to standard error without escaping it. Write errors are ignored.
-pub fn write_line(text: &str) {
+pub fn write_line(severity: Severity, text: &str) {
     let line = format!("{text}\n").into_bytes();
     match REDIRECTION.get() {
-        Some(write) => write(line),
+        Some(write) => write(severity, line),
         None => drop(io::stderr().write_all(&line)),
     }
 }
 
 /// Writes a message to standard error, ignoring write errors.
 pub fn note(message: impl AsRef<str>) {
-    write_line(&escape(message.as_ref()));
+    write_line(Severity::Note, &escape(message.as_ref()));
 }
 
 /// Prints a warning, such as that of a response, unless it is empty.
 pub fn warning(message: &str) {
     if !message.is_empty() {
-        note(format!("warning: {message}"));
+        write_line(Severity::Warning, &escape(&format!("warning: {message}")));
     }
 }
 
@@ -188,7 +196,7 @@ pub fn report(error: &CliError) -> ExitCode {
 
 /// Like [`note`], for an error, which may quote any input.
 pub fn note_error(message: &str) {
-    note(redact::error(message, &redact::command_line()));
+    write_line(Severity::Error, &escape(&redact::error(message, &redact::command_line())));
 }
 
 /// A table like `kubectl`'s: no lines, aligned columns, capital headings. Each row takes one line.

@@ -17,7 +17,7 @@ pub const MAX_NAME: usize = 55;
 /// The control node's unit cannot see these directories.
 pub const HIDDEN: [&str; 5] = ["/home", "/root", "/run/user", "/tmp", "/var/tmp"];
 /// The flags of a whole setup, except those that a variable may set.
-const CHANGES: [&str; 20] = [
+const CHANGES: [&str; 22] = [
     "join",
     "role",
     "non_voter",
@@ -34,6 +34,8 @@ const CHANGES: [&str; 20] = [
     "agent_config",
     "dry_run",
     "harden",
+    "expose_metrics",
+    "new_signing_key",
     "ephemeral",
     "pool",
     "restore",
@@ -97,9 +99,17 @@ pub struct SetupArgs {
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     pub(crate) keep_firewall: Option<bool>,
     /// Use stricter defaults: a user namespace, default limits, lifetimes that keep homes, grants for activity, and
-    /// published ports on loopback. --harden=false undoes this on a machine
+    /// published ports on loopback. On a control node, it also applies to the machines that join later. --harden=false
+    /// exempts a machine [default: as the cluster, for a new machine]
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     pub(crate) harden: Option<bool>,
+    /// Serve metrics on all addresses instead of loopback. Their ports (7602, 7606 and 7607) have no authentication
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    pub(crate) expose_metrics: Option<bool>,
+    /// After a rotation of the CA, replace the gateway's signing key, which ends the access tokens of running sandboxes. Run
+    /// this on every control node
+    #[arg(long)]
+    pub(crate) new_signing_key: bool,
     /// Pool of this machine's agent [default: default]
     #[arg(long, value_name = "NAME", value_parser = pool)]
     pub(crate) pool: Option<String>,

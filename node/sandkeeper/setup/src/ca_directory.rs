@@ -5,6 +5,7 @@
 //! ca/1/, ca/2/       a generation: root.crt, root.key, issuer.crt, issuer.key
 //! ca/current         the number of the generation that signs
 //! ca/previous.crt    ca.crt as it was before the last step of a rotation
+//! ca/retired/1/      the root of a retired generation, whose key opens the secrets keys in the backups of its time
 //! ca/secrets.key     the key that every control node gets
 //! ROLE/NAME/         the TLS directory of one identity
 //! ```
@@ -14,13 +15,17 @@
 use std::fs;
 use std::path::{Component, Path, PathBuf, absolute};
 
-use anyhow::{Context as _, Result, bail, ensure};
-use sandkeeper_pki::{Authority, CertificateInfo, Identity, Kind, Profile, files, generate_secrets_key};
+use anyhow::{Context as _, Result, anyhow, bail, ensure};
+use sandkeeper_control::internal::backup_contents::Contents;
+use sandkeeper_pki::{
+    Authority, CertificateInfo, Identity, Kind, Profile, certificates_from_pem, files, generate_secrets_key,
+};
 
 const PRIVATE: &str = "ca";
 const CURRENT: &str = "current";
 const ROOT_CERTIFICATE: &str = "root.crt";
 const PREVIOUS: &str = "previous.crt";
+const RETIRED: &str = "retired";
 const ROOT_KEY: &str = "root.key";
 /// The shell script that makes the CLI use a client's certificate.
 pub const CLIENT_ENV: &str = "client.env";
@@ -128,6 +133,72 @@ impl CaDirectory {
         Ok(holders)
     }
 
+    /// Whether the newest generation signs, and an older one is still trusted.
+    pub fn is_switched(&self) -> bool {
+        self.require_switched().is_ok()
+    }
+
+    /// Lets the old root certify the new one, in the chain of the new issuer. Clients that still have only the old `ca.crt`
+    /// then accept the new certificates.
+    pub fn cross_sign(&self) -> Result<()> {
+        let [.., old, new] = self.generations()?[..] else { bail!("there is no new CA") };
+        let dir = self.generation(new);
+        let chain = files::read(&dir, files::ISSUER_CERTIFICATE)?;
+        if certificates_from_pem(&chain)?.len() == 1 {
+            let cross = load_root(&self.generation(old))?.cross_sign(&load_root(&dir)?)?;
+            files::write(&dir, files::ISSUER_CERTIFICATE, &(chain + &cross))?;
+        }
+        Ok(())
+    }
+
+    /// The issuer of the generation that signs.
+    pub fn issuer(&self) -> &Authority {
+        &self.issuer
+    }
+
+    /// The root of the generation that signs, with its key.
+    pub fn root(&self) -> Result<Authority> {
+        load_root(&self.generation(self.current))
+    }
+
+    /// The roots whose keys it has, including the retired ones.
+    pub fn all_roots(&self) -> Result<Vec<Authority>> {
+        let mut dirs: Vec<_> =
+            self.generations()?.into_iter().map(|number| self.generation(number)).collect();
+        let retired = self.dir.join(PRIVATE).join(RETIRED);
+        if retired.exists() {
+            dirs.extend(subdirectories(&retired)?);
+        }
+        // An operator may keep the root's key elsewhere.
+        dirs.iter().filter(|dir| dir.join(ROOT_KEY).exists()).map(|dir| load_root(dir)).collect()
+    }
+
+    /// The text of `ca/secrets.key`, with the keys that a backup has escrowed for these roots.
+    pub fn secrets_keys_for(&self, backup: &Contents) -> Result<String> {
+        let own = files::read(&self.dir.join(PRIVATE), files::SECRETS_KEY)?;
+        let root_keys: Vec<_> = self.all_roots()?.iter().map(Authority::key_pem).collect();
+        backup
+            .with_escrowed_keys(&own, &root_keys)
+            .map_err(|why| anyhow!("cannot read the keys for secrets: {why}"))
+    }
+
+    /// Replaces `secrets.key` here and in the directories of the control nodes.
+    pub fn write_secrets_keys(&self, keys: &str) -> Result<()> {
+        let nodes = self.holders()?.into_iter().filter(|dir| dir.join(files::SECRETS_KEY).exists());
+        for dir in nodes.chain([self.dir.join(PRIVATE)]) {
+            // A node's directory may have further keys from a rotation by hand.
+            let old = files::read(&dir, files::SECRETS_KEY)?;
+            let further = old.lines().filter(|line| !keys.contains(line.trim()));
+            let text: String = keys.lines().chain(further).flat_map(|line| [line, "\n"]).collect();
+            files::write(&dir, files::SECRETS_KEY, &text)?;
+        }
+        Ok(())
+    }
+
+    fn generation(&self, number: u32) -> PathBuf {
+        self.dir.join(PRIVATE).join(number.to_string())
+    }
+
     /// The root of the generation that signs, in PEM.
     pub fn signing_root(&self) -> Result<String> {
         Ok(files::read(&self.dir.join(PRIVATE).join(self.current.to_string()), ROOT_CERTIFICATE)?)
@@ -147,7 +218,7 @@ impl CaDirectory {
         Ok(())
     }
 
-    /// Removes the older roots from every `ca.crt`, and deletes their keys.
+    /// Removes the older roots from every `ca.crt`, and deletes the keys of their issuers.
     pub fn retire_previous(&self) -> Result<Vec<PathBuf>> {
         self.require_switched()?;
         let both = files::read(&self.dir, files::CA)?;
@@ -157,6 +228,13 @@ impl CaDirectory {
         let holders = self.write_bundle(&[self.current])?;
         for number in self.generations()?.into_iter().filter(|number| *number < self.current) {
             let old = self.dir.join(PRIVATE).join(number.to_string());
+            let retired = self.dir.join(PRIVATE).join(RETIRED).join(number.to_string());
+            for name in [ROOT_CERTIFICATE, ROOT_KEY] {
+                // An interrupted run may have deleted the file after copying it.
+                if let Some(contents) = files::read_optional(&old, name)? {
+                    files::write(&retired, name, &contents)?;
+                }
+            }
             fs::remove_dir_all(&old).with_context(|| format!("cannot delete {}", old.display()))?;
         }
         Ok(holders)
@@ -173,7 +251,8 @@ impl CaDirectory {
     fn write_bundle(&self, generations: &[u32]) -> Result<Vec<PathBuf>> {
         let private = self.dir.join(PRIVATE);
         let root = |number: &u32| files::read(&private.join(number.to_string()), ROOT_CERTIFICATE);
-        let bundle: String = generations.iter().map(root).collect::<Result<_, _>>()?;
+        // A certificate counts as one of the first root that it leads to, and a cross-certificate makes it lead to both.
+        let bundle: String = generations.iter().rev().map(root).collect::<Result<_, _>>()?;
         let holders = self.holders()?;
         for dir in holders.iter().chain([&self.dir]) {
             files::write(dir, files::CA, &bundle)?;
@@ -220,6 +299,11 @@ fn save_generation(private: &Path, number: u32, root: &Authority) -> Result<()> 
     fs::rename(&unfinished, &finished)
         .and_then(|()| fs::File::open(private)?.sync_all())
         .with_context(|| format!("cannot create {}", finished.display()))
+}
+
+fn load_root(dir: &Path) -> Result<Authority> {
+    let root = Authority::from_pem(&files::read(dir, ROOT_CERTIFICATE)?, &files::read(dir, ROOT_KEY)?);
+    Ok(root.map_err(|error| error.in_file(&dir.join(ROOT_KEY)))?)
 }
 
 fn load_issuer(private: &Path, number: u32) -> Result<Authority> {

@@ -129,7 +129,8 @@ pub async fn buckets(choices: &Choices, plan: &Plan) -> Result<()> {
         fs::write(trusted.path().join(AUTHORITIES), &choices.site.authorities)?;
         let mut variables = choices.site.variables(trusted.path());
         variables.extend(plan.store_variables.clone());
-        self_test::store(url, variables).await.with_context(|| {
+        let has_backups = choices.backup_store == Some(url.to_string());
+        self_test::store(url, has_backups, variables).await.with_context(|| {
             format!(
                 "cannot use the store (check its URL, and the credentials in the environment or {STORE_ENV})"
             )

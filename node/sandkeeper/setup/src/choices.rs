@@ -118,6 +118,11 @@ pub struct Choices {
     pub backup_setting: BackupSetting,
     #[serde(default)]
     pub hardened: bool,
+    /// The machine is joining without `--harden`, and has yet to ask whether its cluster is hardened.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub inherits_hardening: bool,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub exposes_metrics: bool,
     #[serde(default)]
     pub ephemeral: bool,
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -203,6 +208,8 @@ impl Choices {
         chosen.gateway_port = args.gateway_port.unwrap_or(chosen.gateway_port);
         chosen.open_firewall = args.keep_firewall.map_or(chosen.open_firewall, |keep| !keep);
         chosen.hardened = args.harden.unwrap_or(chosen.hardened);
+        chosen.inherits_hardening &= args.harden.is_none();
+        chosen.exposes_metrics = args.expose_metrics.unwrap_or(chosen.exposes_metrics);
         chosen.pool = args.pool.clone().or(chosen.pool);
         chosen.ephemeral |= args.ephemeral;
         chosen.non_voter = args.non_voter.unwrap_or(chosen.non_voter);
@@ -231,6 +238,7 @@ impl Choices {
             earlier.is_some() || !args.disaster.recover,
             "--recover needs a control node that setup has set up"
         );
+        ensure!(!(is_worker && args.new_signing_key), "--new-signing-key is for control nodes");
         ensure!(is_worker || !chosen.ephemeral, "only a worker can be ephemeral, and not a control node");
         ensure!(chosen.role.has_agent() || args.pool.is_none(), "--pool needs a machine with an agent");
         ensure!(
@@ -282,7 +290,9 @@ impl Choices {
             gateway_port: HTTPS_PORT,
             open_firewall: true,
             backup_setting: BackupSetting::Pending,
-            hardened: false,
+            hardened: facts.restored.as_ref().is_some_and(|restored| restored.is_hardened),
+            inherits_hardening: !role.is_first(),
+            exposes_metrics: false,
             ephemeral: false,
             non_voter: false,
             pool: None,

@@ -38,9 +38,9 @@ const HTTPS_LIFETIME: Duration = Duration::from_hours(820 * 24);
 const HTTPS_CERTIFICATE: &str = "fullchain.pem";
 const HTTPS_KEY: &str = "privkey.pem";
 const GATEWAY_TOKEN: &str = "gateway.token";
-const SIGNING_KEY: &str = "signing.key";
 
-fn tls_dir(choices: &Choices) -> &'static str {
+/// The directory with the certificate by which the machine has joined.
+pub fn tls_dir(choices: &Choices) -> &'static str {
     if choices.role == Role::Worker { AGENT_TLS } else { NODE_TLS }
 }
 
@@ -61,9 +61,10 @@ pub fn check_same_cluster(choices: &Choices, token: &str) -> Result<()> {
     Ok(())
 }
 
-fn is_expired(dir: &str) -> bool {
+/// Whether a certificate has expired, or was issued by a clock that was ahead.
+fn is_out_of_date(dir: &str) -> bool {
     let pem = files::read(Path::new(dir), files::CERTIFICATE).unwrap_or_default();
-    CertificateInfo::from_pem(&pem).is_ok_and(|info| info.not_after <= SystemTime::now())
+    CertificateInfo::from_pem(&pem).is_ok_and(|info| !info.is_valid_at(SystemTime::now()))
 }
 
 /// Gets the machine's certificate unless it has one. systemd gives the directory to the service's user.
@@ -75,7 +76,9 @@ pub async fn enrol(choices: &Choices, facts: &Facts, token: Option<String>) -> R
     if !has_certificate(dir) {
         return Ok(join(choices, Path::new(dir), token).await?);
     }
-    if choices.role == Role::Worker && (is_expired(dir) || (token.is_some() && is_rejected(choices).await?)) {
+    if choices.role == Role::Worker
+        && (is_out_of_date(dir) || (token.is_some() && is_rejected(choices).await?))
+    {
         return Ok(join_again(choices, token).await?);
     }
     Ok(())
@@ -91,7 +94,7 @@ async fn is_rejected(choices: &Choices) -> Result<bool, CliError> {
 async fn join_again(choices: &Choices, token: Option<String>) -> Result<()> {
     ensure!(
         token.is_some(),
-        "this worker's certificate has expired; run `sandkeeper token join --role agent --id {}` on a control node, \
+        "this worker's certificate has expired or is not valid yet; correct its clock, or run `sandkeeper token join --role agent --id {}` on a control node, \
          and repeat this command with that token in SANDKEEPER_JOIN_TOKEN",
         choices.name
     );
@@ -184,11 +187,27 @@ fn create_whole(dir: &Path, fill: impl FnOnce(&Path) -> Result<()>) -> Result<()
     fs::rename(unfinished, dir).with_context(|| format!("cannot create {}", dir.display()))
 }
 
-/// Whether the admin's certificate is unusable or past half of its lifetime. That for HTTPS lasts longer.
+/// Whether the admin's certificate is unusable, past half of its lifetime, or behind a rotation of the CA. That for HTTPS is
+/// issued with it, and lasts longer.
 pub fn is_renewal_due() -> bool {
-    let pem = files::read(Path::new(ADMIN), files::CERTIFICATE).unwrap_or_default();
-    let Ok(info) = CertificateInfo::from_pem(&pem) else { return true };
-    SystemTime::now() + info.lifetime() / 2 >= info.not_after
+    let read = |dir: &str, name| files::read(Path::new(dir), name).unwrap_or_default();
+    let Ok(info) = CertificateInfo::from_pem(&read(ADMIN, files::CERTIFICATE)) else { return true };
+    let issuer = CertificateInfo::from_pem(&read(NODE_TLS, files::ISSUER_CERTIFICATE));
+    let is_rotated = issuer.is_ok_and(|issuer| {
+        issuer.subject != info.issuer || read(ADMIN, files::CA) != read(NODE_TLS, files::CA)
+    });
+    let now = SystemTime::now();
+    is_rotated || !info.is_valid_at(now) || now + info.lifetime() / 2 >= info.not_after
+}
+
+/// Gives the control node a copy of its gateway's signing key, which it passes on to the nodes that join through it.
+pub fn share_signing_key() -> Result<()> {
+    // An operator's own key may be binary, and is then the operator's to copy.
+    let Ok(key) = files::read(Path::new(GATEWAY), files::SIGNING_KEY) else { return Ok(()) };
+    if files::read_optional(Path::new(NODE_TLS), files::SIGNING_KEY)?.as_ref() == Some(&key) {
+        return Ok(());
+    }
+    write_for_owner(NODE_TLS, files::SIGNING_KEY, &key)
 }
 
 /// This control node's issuer.
@@ -218,23 +237,23 @@ impl Issuer {
         Ok(files::write_credentials(Path::new(dir), &self.ca, &issued.certificate, &issued.key)?)
     }
 
-    /// Gives this machine's agent a certificate, unless it has one that has not expired.
+    /// Gives this machine's agent a certificate, unless it has one that is valid.
     pub fn agent(&self) -> Result<()> {
-        if has_certificate(AGENT_TLS) && !is_expired(AGENT_TLS) {
+        if has_certificate(AGENT_TLS) && !is_out_of_date(AGENT_TLS) {
             return Ok(());
         }
         systemd::require_restart(Service::AGENT)?;
         self.issue(Kind::Agent, AGENT_TLS)
     }
 
-    /// Replaces the node's certificate if it has expired, or lacks the machine's address.
+    /// Replaces the node's certificate if it is not valid now, or lacks the machine's address.
     pub fn node(&self, choices: &Choices) -> Result<()> {
         let info = CertificateInfo::from_pem(&files::read(Path::new(NODE_TLS), files::CERTIFICATE)?)?;
         let address = choices.host.parse::<IpAddr>().ok();
         let is_host = |host: &String| {
             host.eq_ignore_ascii_case(&choices.host) || (address.is_some() && host.parse().ok() == address)
         };
-        if !info.issued_by_sandkeeper || (info.hosts.iter().any(is_host) && !is_expired(NODE_TLS)) {
+        if !info.issued_by_sandkeeper || (info.hosts.iter().any(is_host) && !is_out_of_date(NODE_TLS)) {
             return Ok(());
         }
         self.replace_node(choices)
@@ -300,14 +319,34 @@ impl Issuer {
         })
     }
 
+    /// All control nodes with this issuer derive the same key, so their gateways accept each other's tokens.
+    fn derived_signing_key(&self) -> String {
+        let secret = hmac::Key::new(hmac::HMAC_SHA256, self.authority.key_pem().as_bytes());
+        fingerprint(hmac::sign(&secret, b"gateway signing key").as_ref())
+    }
+
+    /// Gives the gateway the signing key of the current issuer.
+    pub fn replace_signing_key(&self) -> Result<()> {
+        let path = Path::new(GATEWAY).join(files::SIGNING_KEY);
+        let key = self.derived_signing_key();
+        if fs::read(&path).is_ok_and(|old| old == key.as_bytes()) {
+            note(
+                "The gateway already has the signing key of the current CA. For a new one, rotate the CA first.",
+            );
+            return Ok(());
+        }
+        systemd::require_restart(Service::GATEWAY)?;
+        install::write(&path, key.as_bytes(), 0o640, Some(install::user("sandkeeper-gateway")?.gid.as_raw()))
+    }
+
     fn gateway_keys(&self, choices: &Choices, dir: &Path, group: Option<u32>) -> Result<()> {
         let write = |name: &str, text: &str| install::write(&dir.join(name), text.as_bytes(), 0o640, group);
         write(files::CA, &self.ca)?;
-        if !dir.join(SIGNING_KEY).exists() {
-            // All control nodes derive the same key, so their gateways accept each other's tokens.
-            let secret = hmac::Key::new(hmac::HMAC_SHA256, self.authority.key_pem().as_bytes());
-            write(SIGNING_KEY, &fingerprint(hmac::sign(&secret, b"gateway signing key").as_ref()))?;
+        if !dir.join(files::SIGNING_KEY).exists() {
+            let received = files::read_optional(Path::new(NODE_TLS), files::SIGNING_KEY)?;
+            write(files::SIGNING_KEY, &received.unwrap_or_else(|| self.derived_signing_key()))?;
         }
+        share_signing_key()?;
         if !self.has_public_certificate()? {
             let mut hosts = hosts(choices);
             hosts.extend(choices.domain.iter().flat_map(|domain| [domain.clone(), format!("*.{domain}")]));

@@ -41,6 +41,12 @@ impl Run<'_> {
         }
         credentials::enrol(&self.choices, self.facts, self.token.clone()).await?;
         install::record(&self.choices)?;
+        if self.choices.inherits_hardening {
+            self.choices.hardened = harden::is_inherited(&self.choices).await?;
+            harden::check(&self.choices)?;
+            self.choices.inherits_hardening = false;
+            self.replan()?;
+        }
         let rest = if self.choices.role == Role::Worker {
             self.worker().await?
         } else {
@@ -50,6 +56,10 @@ impl Run<'_> {
         Ok([vec![format!("{name} at {host} is ready as {}.", role.description())], rest].concat())
     }
 
+    fn is_newly_hardened(&self) -> bool {
+        self.choices.hardened && (self.args.harden.is_some() || !self.facts.has_data)
+    }
+
     async fn worker(&self) -> Result<Vec<String>, CliError> {
         install::services(&self.choices, self.facts, &self.plan).await?;
         sandboxes::start_agent(&self.choices, &self.plan).await?;
@@ -57,7 +67,7 @@ impl Run<'_> {
             systemd::run("systemctl", &["enable", "--now", DRAIN_UNIT]).await?;
         }
         sandboxes::test(&self.choices).await?;
-        Ok((self.args.harden == Some(true)).then(|| harden::report(&self.choices, &[])).into_iter().collect())
+        Ok(self.is_newly_hardened().then(|| harden::report(&self.choices, &[])).into_iter().collect())
     }
 
     async fn control_node(&mut self, was_control_node: bool) -> Result<Vec<String>, CliError> {
@@ -82,10 +92,13 @@ impl Run<'_> {
         let backups = self.follow_backups(&admin).await?;
         let mut text = vec![report::how_to_connect(&self.choices)];
         text.extend(backups);
-        if args.harden == Some(true) {
-            // The cluster that a node joins has its rules already.
-            let quota = if self.token.is_none() { harden::default_quota(&admin).await? } else { Vec::new() };
-            text.push(harden::report(&self.choices, &quota));
+        // The cluster that a node joins has its rules already.
+        let hardens_cluster = args.harden == Some(true) && self.token.is_none();
+        let of_cluster = if hardens_cluster { harden::cluster(&admin).await? } else { Vec::new() };
+        text.extend(self.is_newly_hardened().then(|| harden::report(&self.choices, &of_cluster)));
+        harden::adopt(&self.choices, &admin).await?;
+        if args.new_signing_key {
+            issuer.replace_signing_key()?;
         }
         let api_key = credentials::api_key(&self.choices, &admin).await?;
         let client_env =

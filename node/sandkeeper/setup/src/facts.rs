@@ -45,6 +45,7 @@ pub struct Facts {
 pub struct RestoredData {
     pub name: String,
     pub volume_store: Option<String>,
+    pub is_hardened: bool,
 }
 
 impl Facts {
@@ -62,9 +63,13 @@ impl Facts {
         let restored = is_candidate.then(|| examine_restored(Path::new(NODE_DATA)).ok()).flatten().flatten();
         Ok(Self {
             has_node_data: is_used(NODE_DATA),
-            restored: restored
-                .filter(|(_, contents)| contents.secured)
-                .map(|(name, contents)| RestoredData { name, volume_store: contents.info.volume_store }),
+            restored: restored.filter(|(_, contents)| contents.secured).map(|(name, contents)| {
+                RestoredData {
+                    name,
+                    is_hardened: contents.protection.hardened == Some(true),
+                    volume_store: contents.info.volume_store,
+                }
+            }),
             unique: Uuid::new_v4().simple().to_string()[..8].to_owned(),
             host_name: nix::unistd::gethostname()?.to_string_lossy().into_owned(),
             address: targets

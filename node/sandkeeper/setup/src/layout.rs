@@ -36,6 +36,7 @@ pub(crate) const LOCAL_PROGRAM: &str = "/usr/local/bin/sandkeeper";
 
 /// Runs `setup --refresh` on control nodes.
 pub(crate) const REFRESH_TIMER: &str = "sandkeeper-refresh.timer";
+pub(crate) const REFRESH_SERVICE: &str = "sandkeeper-refresh.service";
 
 /// Drains an ephemeral worker at shutdown.
 pub(crate) const DRAIN_UNIT: &str = "sandkeeper-drain.service";

@@ -63,6 +63,7 @@ use self::execute::Run;
 use self::facts::{Facts, read};
 use self::layout::{ADMIN, AGENT_PRESET, STORE_ENV, Service};
 use self::plan::Plan;
+pub use self::refresh::refresh_now;
 
 /// Sets up this machine.
 pub async fn run(args: SetupArgs) -> Result<(), CliError> {
@@ -121,6 +122,7 @@ async fn set_up(args: &SetupArgs, facts: &Facts, earlier: Option<Choices>) -> Re
     choices.site.warn_of_unused_authorities(Path::new(ADMIN));
     checks::agent_settings(&choices, facts)?;
     let restore = restore::prepare(args, &mut choices, facts).await?;
+    harden::check(&choices)?;
     let replaces_preset = preset.is_some_and(|preset| preset.path == Path::new(Service::AGENT.settings));
     let files =
         |path: &str| if replaces_preset && path == Service::AGENT.settings { Ok(None) } else { read(path) };

@@ -17,8 +17,8 @@ use crate::args::HIDDEN;
 use crate::choices::{Choices, Role};
 use crate::facts::{Facts, Files};
 use crate::layout::{
-    CLIENT_ENV, DRAIN_UNIT, LOCAL_PROGRAM, LOCAL_STORE, PACKAGED_PROGRAM, RECORD, REFRESH_TIMER,
-    SHUTDOWN_UNIT, SITE_ENV, STORE_ENV, Service, TRUSTED, USERS,
+    CLIENT_ENV, DRAIN_UNIT, LOCAL_PROGRAM, LOCAL_STORE, PACKAGED_PROGRAM, RECORD, REFRESH_SERVICE,
+    REFRESH_TIMER, SHUTDOWN_UNIT, SITE_ENV, STORE_ENV, Service, TRUSTED, USERS,
 };
 use crate::settings;
 use crate::site::AUTHORITIES;
@@ -237,6 +237,9 @@ impl Plan {
             if service == Service::AGENT && choices.opens_firewall() {
                 unit += "[Service]\nEnvironment=SANDKEEPER_NETWORK_OPEN_FIREWALL=true\n";
             }
+            if service == Service::AGENT && choices.ephemeral {
+                unit += "[Service]\nEnvironment=SANDKEEPER_EPHEMERAL=true\n";
+            }
             add(&format!("{UNITS}/{}.service.d/site.conf", service.name), &unit, Some(service))?;
         }
         Ok(())
@@ -254,7 +257,7 @@ impl Plan {
         let timer = format!(
             "{head}\n\n[Timer]\nOnCalendar=minutely\nAccuracySec=5s\n\n[Install]\nWantedBy=timers.target\n"
         );
-        for (name, unit) in [("sandkeeper-refresh.service", service), (REFRESH_TIMER, timer)] {
+        for (name, unit) in [(REFRESH_SERVICE, service), (REFRESH_TIMER, timer)] {
             self.files.push(File::new(&format!("{UNITS}/{name}"), &unit, None, files)?);
         }
         Ok(())

@@ -1,4 +1,4 @@
-//! `setup --refresh`, which a timer runs on control nodes. It renews certificates, and follows the membership.
+//! `setup --refresh`, which a timer runs on control nodes. It renews certificates, and follows the CA and the membership.
 //!
 //! Nobody watches it, so it creates no token, starts no stopped service, and restarts only the gateway.
 
@@ -12,9 +12,9 @@ use sandkeeper_cli_base::output::{note, warning};
 use crate::choices::Choices;
 use crate::credentials::{self, Issuer};
 use crate::facts::{Facts, read};
-use crate::layout::{ADMIN, API_KEY, CLIENT_ENV, Service};
+use crate::layout::{ADMIN, API_KEY, CLIENT_ENV, REFRESH_SERVICE, REFRESH_TIMER, Service};
 use crate::plan::{Action, File, Plan};
-use crate::{cluster, install, report, systemd};
+use crate::{cluster, harden, install, report, systemd};
 
 pub async fn run(earlier: Option<Choices>, facts: &Facts) -> Result<(), CliError> {
     let mut choices = earlier
@@ -24,13 +24,25 @@ pub async fn run(earlier: Option<Choices>, facts: &Facts) -> Result<(), CliError
         note("Renewing the certificates of the admin and the gateway");
         Issuer::load()?.renew(&choices)?;
     }
+    credentials::share_signing_key()?;
     let admin = cluster::admin(choices.servers())?;
     let members = cluster::members(&admin, None).await?;
     if choices.misses_a_majority_of(&members) {
         choices.members = members;
         write_addresses(&choices, facts).await?;
     }
-    Ok(())
+    harden::adopt(&choices, &admin).await
+}
+
+/// Does the timer's work at once, if this is a control node that setup has set up and the caller is root.
+pub async fn refresh_now() -> Result<()> {
+    let has_timer =
+        systemd::is_running() && systemd::run("systemctl", &["is-active", REFRESH_TIMER]).await.is_ok();
+    if !has_timer || !nix::unistd::geteuid().is_root() {
+        return Ok(());
+    }
+    // A run that is in progress may have read the files too early.
+    systemd::run("systemctl", &["restart", REFRESH_SERVICE]).await.map(drop)
 }
 
 async fn write_addresses(choices: &Choices, facts: &Facts) -> Result<()> {

@@ -44,6 +44,9 @@ pub fn dry_run(choices: &Choices, facts: &Facts, plan: &Plan) -> String {
     }
     lines
         .extend(choices.role.services().iter().map(|service| format!("  enable and start {}", service.name)));
+    if choices.inherits_hardening {
+        lines.push("  apply --harden, if the cluster is hardened".to_owned());
+    }
     if choices.opens_firewall() {
         lines.push("  open the firewall for the packets of sandboxes, if it drops them".to_owned());
     }
@@ -83,8 +86,9 @@ pub fn how_to_connect(choices: &Choices) -> String {
 pub fn join_command(choices: &Choices, members: &[(String, String)], role: &str, token: &str) -> String {
     let servers: Vec<_> = members.iter().map(|(api, _)| api.as_str()).collect();
     let harden = if choices.hardened { " --harden" } else { "" };
+    let metrics = if choices.exposes_metrics { " --expose-metrics" } else { "" };
     format!(
-        "  SANDKEEPER_JOIN_TOKEN={token} sandkeeper setup --join '{}' --role {role}{harden}",
+        "  SANDKEEPER_JOIN_TOKEN={token} sandkeeper setup --join '{}' --role {role}{harden}{metrics}",
         servers.join(",")
     )
 }

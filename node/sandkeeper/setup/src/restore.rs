@@ -12,7 +12,7 @@ use sandkeeper_cli_base::output::{self, note, with_progress};
 use sandkeeper_client::{Client, v1};
 use sandkeeper_control::backup;
 use sandkeeper_control::internal::backup_contents::{self, Contents};
-use sandkeeper_pki::{certificates_from_pem, files, fingerprint};
+use sandkeeper_pki::{CertificateInfo, certificates_from_pem, files, fingerprint};
 use sandkeeper_store::{BackupId, Store, StoreUrl};
 use tempfile::NamedTempFile;
 use uuid::Uuid;
@@ -79,9 +79,15 @@ pub async fn prepare(
     }
     let source = Source::find(url, args.disaster.cluster).await?;
     let contents = source.examine().await?;
-    let keys = issue_keys(args, choices)?;
+    let saved = saved_keys(args, choices)?;
+    let keys = saved.as_ref().map(|ca| issue_keys(ca, choices, &contents)).transpose()?;
     let key_dir = keys.as_ref().map_or(Path::new(NODE_TLS), NodeKeys::path);
-    check_keys(key_dir, &contents)?;
+    check_root(key_dir, saved.as_ref(), &contents)?;
+    check_secrets_keys(key_dir, &contents)?;
+    // A machine that is set up already keeps its own choice.
+    if args.harden.is_none() && !facts.has_data {
+        choices.hardened = contents.protection.hardened == Some(true);
+    }
     choices.volume_store = check_store(args, &contents).await?.or(choices.volume_store.take());
     if !args.disaster.drill {
         check_old_nodes(key_dir, &contents).await?;
@@ -161,7 +167,8 @@ fn newest(all: &[BackupId], cluster: Option<Uuid>) -> Result<BackupId> {
     )
 }
 
-fn issue_keys(args: &SetupArgs, choices: &Choices) -> Result<Option<NodeKeys>> {
+/// None: the node keeps the keys that it has.
+fn saved_keys(args: &SetupArgs, choices: &Choices) -> Result<Option<CaDirectory>> {
     let is_used = choices.restore.as_ref().is_none_or(|earlier| earlier.is_written);
     if has_certificate(NODE_TLS) && is_used {
         // The machine's agent, gateway and admin have certificates from these too.
@@ -174,17 +181,38 @@ fn issue_keys(args: &SetupArgs, choices: &Choices) -> Result<Option<NodeKeys>> {
     let dir = args.disaster.keys.as_deref().unwrap_or(Path::new(PKI));
     let ca = CaDirectory::open(dir)
         .with_context(|| format!("set --keys to the saved copy of the old cluster's {PKI}"))?;
-    NodeKeys::issue(&ca, choices).map(Some)
+    Ok(Some(ca))
 }
 
-fn check_keys(dir: &Path, contents: &Contents) -> Result<()> {
-    let roots = certificates_from_pem(&files::read(dir, files::CA)?)?;
-    if let Some(root) = &contents.root {
-        ensure!(
-            roots.iter().any(|found| fingerprint(found) == *root),
-            "these keys are not the backup's, whose CA has the fingerprint {root}; set --keys to that cluster's {PKI}"
-        );
+fn issue_keys(ca: &CaDirectory, choices: &Choices, contents: &Contents) -> Result<NodeKeys> {
+    let keys = NodeKeys::issue(ca, choices)?;
+    files::write(keys.path(), files::SECRETS_KEY, &ca.secrets_keys_for(contents)?)?;
+    Ok(keys)
+}
+
+fn check_root(dir: &Path, saved: Option<&CaDirectory>, contents: &Contents) -> Result<()> {
+    let Some(root) = &contents.root else { return Ok(()) };
+    let trusted = certificates_from_pem(&files::read(dir, files::CA)?)?;
+    let mut known: Vec<_> = trusted.iter().map(|der| fingerprint(der)).collect();
+    let earlier = saved.map(CaDirectory::all_roots).transpose()?.unwrap_or_default();
+    known.extend(earlier.iter().map(|root| root.info().fingerprint.clone()));
+    if known.contains(root) {
+        return Ok(());
     }
+    let last_saved =
+        contents.protection.saved_root.as_deref().and_then(|pem| CertificateInfo::from_pem(pem).ok());
+    ensure!(
+        last_saved.is_some_and(|last| known.contains(&last.fingerprint)),
+        "these keys are not the backup's, whose CA has the fingerprint {root}; set --keys to that cluster's {PKI}"
+    );
+    output::warning(
+        "these keys are from before the latest rotation of the CA. The restored cluster has the old CA again, so rotate it \
+         once more, and let the workers that have survived join again",
+    );
+    Ok(())
+}
+
+fn check_secrets_keys(dir: &Path, contents: &Contents) -> Result<()> {
     let missing = contents.missing_keys(&files::read(dir, files::SECRETS_KEY)?);
     let missing = missing.map_err(|why| anyhow!("cannot read the keys for secrets: {why}"))?;
     ensure!(

@@ -62,7 +62,7 @@ fn web_url(text: &str) -> Result<String, String> {
 #[derive(Deserialize, Serialize)]
 enum Request {
     Container(ContainerTest),
-    Store(String),
+    Store { url: String, has_backups: bool },
 }
 
 /// Starts a container, and removes it.
@@ -72,8 +72,12 @@ pub async fn container(test: ContainerTest) -> Result<(), Failure> {
 }
 
 /// Writes to a store, with these credentials and settings in place of the shell's.
-pub async fn store(url: &StoreUrl, variables: BTreeMap<String, String>) -> anyhow::Result<()> {
-    ask(&Request::Store(url.to_string()), variables).await
+pub async fn store(
+    url: &StoreUrl,
+    has_backups: bool,
+    variables: BTreeMap<String, String>,
+) -> anyhow::Result<()> {
+    ask(&Request::Store { url: url.to_string(), has_backups }, variables).await
 }
 
 async fn ask<T: DeserializeOwned>(
@@ -86,6 +90,10 @@ async fn ask<T: DeserializeOwned>(
         if ["AWS_", "AZURE_", "GOOGLE_"].iter().any(|prefix| name.to_string_lossy().starts_with(prefix)) {
             command.env_remove(name);
         }
+    }
+    if matches!(request, Request::Store { .. }) {
+        // The service has only what `variables` adds.
+        command.env_remove("SSL_CERT_FILE").env_remove("SSL_CERT_DIR");
     }
     // After Ctrl-C, it still cleans up.
     command.envs(variables).stdin(Stdio::null()).process_group(0);
@@ -105,8 +113,15 @@ pub fn run() -> Result<(), CliError> {
     let request = serde_json::from_str(&env::var(VARIABLE).unwrap_or_default());
     let response = match request.context("this command is internal; run `sandkeeper doctor`")? {
         Request::Container(test) => serde_json::json!(run_container(test)?),
-        Request::Store(url) => {
-            let check = async { anyhow::Ok(Store::open(&url.parse()?).await?.check().await?) };
+        Request::Store { url, has_backups } => {
+            let check = async {
+                let store = Store::open(&url.parse()?).await?;
+                store.check().await?;
+                if has_backups {
+                    store.check_multipart().await?;
+                }
+                anyhow::Ok(())
+            };
             Runtime::new()?.block_on(check)?;
             serde_json::Value::Null
         }

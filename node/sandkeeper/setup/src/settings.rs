@@ -46,6 +46,10 @@ fn listen(choices: &Choices, port: u16) -> Value {
     join_host_port(if choices.host.contains(':') { "::" } else { "0.0.0.0" }, port).into()
 }
 
+fn listen_metrics(choices: &Choices, port: u16) -> Value {
+    if choices.exposes_metrics { listen(choices, port) } else { join_host_port(LOOPBACK, port).into() }
+}
+
 fn server(choices: &Choices) -> Settings {
     let mut settings: Settings = vec![
         ("name", choices.name.as_str().into()),
@@ -53,7 +57,7 @@ fn server(choices: &Choices) -> Settings {
         ("tls_dir", NODE_TLS.into()),
         ("listen_api", listen(choices, API_PORT)),
         ("listen_peer", listen(choices, PEER_PORT)),
-        ("listen_http", "127.0.0.1:7602".into()),
+        ("listen_http", listen_metrics(choices, 7602)),
         ("advertise_api", join_host_port(&choices.host, API_PORT).into()),
         ("advertise_peer", join_host_port(&choices.host, PEER_PORT).into()),
     ];
@@ -85,7 +89,7 @@ fn agent(choices: &Choices, facts: &Facts) -> Settings {
         ("servers", choices.servers().into()),
         ("remember_servers", true.into()),
         ("join_token_file", "join-token".into()),
-        ("listen_http", "127.0.0.1:7606".into()),
+        ("listen_http", listen_metrics(choices, 7606)),
         ("runtime", "oci".into()),
         ("network_nat", true.into()),
         ("store_access", "relay".into()),
@@ -108,7 +112,7 @@ fn gateway(choices: &Choices) -> Settings {
         ("https_key_file", "gateway/privkey.pem".into()),
         ("listen", listen(choices, choices.gateway_port)),
         ("dns_listen", "127.0.0.1:7605".into()),
-        ("listen_metrics", "127.0.0.1:7607".into()),
+        ("listen_metrics", listen_metrics(choices, 7607)),
     ];
     if choices.domain.is_some() {
         settings.push(("domain", choices.gateway().into()));

@@ -182,6 +182,9 @@ pub struct AgentArgs {
         hide_env_values = true
     )]
     pub(super) remember_servers: Option<bool>,
+    /// This machine is disposable: the cluster removes its agent 2 minutes after losing it, unless that holds something
+    #[arg(long, env = "SANDKEEPER_EPHEMERAL", value_name = "BOOL", value_parser = BoolishValueParser::new(), num_args = 0..=1, require_equals = true, default_missing_value = "true", hide_env_values = true)]
+    pub(super) ephemeral: Option<bool>,
     /// Path of the containerd socket. A qemu agent without its own image store keeps its images there too
     /// [default: /run/containerd/containerd.sock]
     #[arg(
@@ -368,6 +371,7 @@ impl AgentArgs {
         file.boolean(&mut self.network_open_firewall, "network_open_firewall");
         file.value(&mut self.terminate_grace, "terminate_grace", parse::duration);
         file.boolean(&mut self.remember_servers, "remember_servers");
+        file.boolean(&mut self.ephemeral, "ephemeral");
         file.value(&mut self.max_tunnels, "max_tunnels", parse::number);
         file.value(&mut self.activity_retention, "activity_retention", parse::duration);
     }

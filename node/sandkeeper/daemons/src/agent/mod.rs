@@ -184,6 +184,7 @@ fn resolve(mut args: AgentArgs, globals: &Globals) -> Result<(AgentConfig, Loade
         network,
         port_range: args.port_range.unwrap_or(DEFAULT_PORT_RANGE),
         terminate_grace: args.terminate_grace.unwrap_or(DEFAULT_TERMINATE_GRACE),
+        ephemeral: args.ephemeral.unwrap_or_default(),
         remember_servers: args.remember_servers.unwrap_or_default(),
         activity_retention: args.activity_retention.unwrap_or(defaults.activity_retention),
         max_tunnels: args.max_tunnels.map_or(defaults.max_tunnels, usize::from),

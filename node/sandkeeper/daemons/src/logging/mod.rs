@@ -4,6 +4,7 @@
 
 mod audit;
 pub mod filter;
+mod journal;
 mod queue;
 mod ssh_requests;
 
@@ -18,7 +19,7 @@ use std::thread;
 use std::time::Duration;
 
 use clap::ValueEnum;
-use sandkeeper_cli_base::output::{self, write_line};
+use sandkeeper_cli_base::output::{self, Severity, write_line};
 use sandkeeper_client::text::escape_line;
 use sandkeeper_telemetry::audit::{DROPPED_ACCESSES, DROPPED_REFUSALS, Line, Outcome, set_writer};
 use sandkeeper_telemetry::metrics::DROPPED_LOG_LINES;
@@ -72,12 +73,15 @@ pub fn start(filter: EnvFilter, format: LogFormat) -> io::Result<()> {
     thread::Builder::new()
         .name("log-writer".to_owned())
         .spawn(move || QUEUE.write_to(io::stderr(), report))?;
-    output::redirect_messages(|line| QUEUE.push(line));
+    output::redirect_messages(|severity, line| {
+        QUEUE.push(journal::with_level(journal::level_of(severity), &line))
+    });
     std::panic::set_hook(Box::new(log_panic));
     let (filter, handle) = reload::Layer::new(ssh_requests::admit(filter));
     FILTER.get_or_init(|| handle);
     let registry = Registry::default().with(filter).with(ssh_requests::Intercept);
-    let lines = tracing_subscriber::fmt::layer().with_writer(|| &QUEUE).log_internal_errors(false);
+    let writer = journal::Leveled { queue: &QUEUE, level: tracing::Level::INFO };
+    let lines = tracing_subscriber::fmt::layer().with_writer(writer).log_internal_errors(false);
     match format {
         LogFormat::Text => {
             registry.with(lines.with_ansi(io::stderr().is_terminal()).fmt_fields(EscapedFields)).init();
@@ -135,10 +139,13 @@ pub(crate) fn flush_briefly() {
 
 /// Replaces the default panic hook, which writes to standard error directly.
 fn log_panic(panic: &PanicHookInfo<'_>) {
-    write_line(&format!("thread '{}' {panic}", thread::current().name().unwrap_or("<unnamed>")));
+    write_line(
+        Severity::Error,
+        &format!("thread '{}' {panic}", thread::current().name().unwrap_or("<unnamed>")),
+    );
     let backtrace = Backtrace::capture();
     if backtrace.status() == BacktraceStatus::Captured {
-        write_line(&format!("stack backtrace:\n{backtrace}"));
+        write_line(Severity::Error, &format!("stack backtrace:\n{backtrace}"));
     }
     flush_briefly();
 }

@@ -121,18 +121,6 @@ impl State {
     }
 }
 
-/// `tracing-subscriber` writes each event with one call.
-impl Write for &Queue<'_> {
-    fn write(&mut self, line: &[u8]) -> io::Result<usize> {
-        self.push(line.to_vec());
-        Ok(line.len())
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
-        Ok(())
-    }
-}
-
 /// Like `write_all`, but also waits for an output in non-blocking mode.
 fn write_line(output: &mut impl Write, mut line: &[u8]) -> io::Result<()> {
     while !line.is_empty() {

@@ -1,6 +1,7 @@
 //! The commands for credentials and certificates.
 
 pub mod contexts;
+pub mod key_holders;
 pub mod login;
 pub mod ssh_key;
 mod ssh_signature;

@@ -3,6 +3,7 @@
 pub mod backup;
 pub mod comparison;
 mod confirm;
+mod hardening;
 pub(super) mod health;
 mod members;
 mod recover;
@@ -122,7 +123,11 @@ enum ClusterCommand {
         /// Name of the node that will use the data directory [default: the host name]
         #[arg(long)]
         name: Option<String>,
+        /// The saved CA directory. Its secrets.key files get the keys that the backup needs after a rotation
+        #[arg(long, value_name = "DIR", value_parser = sandkeeper_cli_base::parse::path())]
+        keys: Option<PathBuf>,
     },
+    Hardening(hardening::HardeningArgs),
     Recover(recover::RecoverArgs),
     ConfirmRestore(confirm::ConfirmArgs),
     Secure(security::SecureArgs),
@@ -164,9 +169,10 @@ pub async fn run(args: ClusterArgs, context: &Context) -> Result<(), CliError> {
         ClusterCommand::Backup { file } => {
             backup::back_up(file, context.client_with_deadline(SNAPSHOT_DEADLINE), output).await
         }
-        ClusterCommand::Restore { file, data_dir, name } => {
-            backup::restore(file, data_dir, name, output).await
+        ClusterCommand::Restore { file, data_dir, name, keys } => {
+            backup::restore(file, data_dir, name, keys, output).await
         }
+        ClusterCommand::Hardening(args) => hardening::run(&args, context).await,
         ClusterCommand::BackupSchedule(args) => backup::schedule::run(args, context).await,
         ClusterCommand::ListBackups { store } => backup::list(&store, output).await,
         ClusterCommand::Recover(args) => recover::run(args, output).await,

@@ -19,10 +19,33 @@ use crate::cmd::nodes::Survey;
 use crate::cmd::nodes::problem::{Kind, Problem};
 
 const BACKUPS: &str = "backups";
+const SAVED_KEYS: &str = "saved-keys";
+const HARDENING: &str = "hardening";
+const HARDEN: &str = "Run `sandkeeper setup --harden` there.";
 /// The threshold of the alert on clock skew.
 const MAX_SKEW_SECONDS: f64 = 1.0;
 /// A finding names at most this many agents.
 const NAMED_AGENTS: usize = 5;
+
+/// The result of the checks.
+#[derive(Default)]
+pub struct Checked {
+    pub findings: Vec<Finding>,
+    pub facts: Facts,
+}
+
+/// What the cluster has reported. It has no sandboxes.
+#[derive(Default)]
+pub struct Facts {
+    pub nodes: Vec<v1::GetStatusResponse>,
+    pub agents: Vec<v1::Agent>,
+}
+
+impl From<Finding> for Checked {
+    fn from(finding: Finding) -> Self {
+        Self { findings: vec![finding], facts: Facts::default() }
+    }
+}
 
 /// `is_required`: the user has asked for the cluster, so its absence is an error. Fails only for invalid options.
 pub async fn check(
@@ -30,9 +53,14 @@ pub async fn check(
     installation: &Installation,
     is_required: bool,
     prober: Prober,
-) -> Result<Vec<Finding>, CliError> {
+) -> Result<Checked, CliError> {
     let skipped = |message: &str, remedy: &str| {
-        vec![Finding::new("access", if is_required { Status::Error } else { Status::Note }, message, remedy)]
+        Checked::from(Finding::new(
+            "access",
+            if is_required { Status::Error } else { Status::Note },
+            message,
+            remedy,
+        ))
     };
     // This machine's credentials go only to this machine's cluster.
     if globals.servers.is_empty() && installation.exists {
@@ -60,14 +88,21 @@ pub async fn check(
     let health = match Survey::take(&context).await {
         Ok(survey) if survey.is_reduced() => Health::check_reduced(survey).await,
         Ok(survey) => Health::check(survey).await,
-        Err(error) => return Ok(vec![no_response(&error)]),
+        Err(error) => return Ok(no_response(&error).into()),
     };
     let mut findings = nodes(&health, human::now_nanos());
+    let mut facts = Facts {
+        nodes: health.nodes.iter().flat_map(|node| &node.result).cloned().collect(),
+        agents: Vec::new(),
+    };
     if health.has_quorum {
-        let listed = context.client.list_agents(context.read()).await;
-        findings.extend(agents(listed.map(|listed| listed.agents)));
+        let listed = context.client.list_agents(context.read()).await.map(|listed| listed.agents);
+        facts.agents = listed.as_ref().cloned().unwrap_or_default();
+        findings.extend(agents(listed));
+        // A caller who may not list the agents may not read this either, and has a note about that.
+        findings.extend(context.client.get_protection().await.ok().as_ref().and_then(saved_keys));
     }
-    Ok(findings)
+    Ok(Checked { findings, facts })
 }
 
 fn no_response(error: &CliError) -> Finding {
@@ -126,8 +161,29 @@ fn nodes(health: &Health, now: i64) -> Vec<Finding> {
     if let Some(note) = responses.first().copied().and_then(status::restore_note) {
         findings.push(Finding::new("restore", Status::Warning, "a restore is unfinished", note.trim()));
     }
+    for node in
+        health.nodes.iter().filter(|node| node.result.as_ref().is_ok_and(|status| status.lacks_hardening))
+    {
+        let message = format!("the cluster is hardened, but the control node {} is not", node.name);
+        findings.push(Finding::new(HARDENING, Status::Warning, message, HARDEN));
+    }
     findings.extend(backups(health, now));
     findings
+}
+
+fn saved_keys(protection: &v1::GetProtectionResponse) -> Option<Finding> {
+    if protection.saved_root.is_empty() {
+        return None;
+    }
+    if protection.saved_root == protection.root {
+        return Some(Finding::ok(SAVED_KEYS, "the saved CA directory restores every backup"));
+    }
+    Some(Finding::new(
+        SAVED_KEYS,
+        Status::Error,
+        "the CA has been rotated, so the saved keys are out of date",
+        "Save the CA directory that the rotation has updated, and run `sandkeeper tls confirm-saved` with that copy.",
+    ))
 }
 
 fn backups(health: &Health, now: i64) -> Vec<Finding> {
@@ -223,6 +279,9 @@ fn agents(listed: Result<Vec<v1::Agent>, ClientError>) -> Vec<Finding> {
     add(Status::Warning, "under pressure", remedy, &|it| in_brackets(&it.pressure.join(", ")));
     let remedy = "After the maintenance, run `sandkeeper agents uncordon NAME`.";
     add(Status::Note, "cordoned", remedy, &|it| it.cordoned.then(String::new));
+    let remedy = format!("{HARDEN} An agent from before release 0.5.0 always counts, so upgrade it.");
+    let what = "not hardened, although the cluster is, so their sandboxes may have the host's root";
+    add(Status::Warning, what, &remedy, &|it| it.lacks_hardening.then(String::new));
     findings
 }
 

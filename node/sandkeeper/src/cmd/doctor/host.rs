@@ -11,6 +11,7 @@ use nix::sys::resource::{Resource, getrlimit};
 use nix::unistd::geteuid;
 use rustix::thread::{CapabilitySet, capabilities};
 use sandkeeper_agent::host::{self, Blockage, Firewall, Remaining};
+use sandkeeper_agent::internal::unavailable_host_dir;
 use sandkeeper_agent::{AgentConfig, ContainerSupport, RuntimeConfig, check_containers, missing_for_qemu};
 use sandkeeper_cli_base::human;
 use sandkeeper_setup::self_test::Download;
@@ -41,6 +42,7 @@ pub async fn check(
     if has_sandboxes {
         findings.extend(runtime(agent, is_root, prober).await);
         findings.push(volumes(prober.run(host::check_volumes).await, is_root));
+        findings.extend(host_dirs(agent, prober).await);
         findings.extend(criu(agent, is_root, prober).await);
         let is_on = agent.map(|_| network.nat);
         let probed =
@@ -81,6 +83,18 @@ pub async fn check(
         }
     }
     findings
+}
+
+async fn host_dirs(agent: Option<&AgentConfig>, prober: Prober) -> Vec<Finding> {
+    let Some(RuntimeConfig::Oci(oci)) = agent.map(|agent| &agent.runtime) else { return Vec::new() };
+    let dirs = oci.host_dirs.clone();
+    let probed = prober.run(move || Ok(dirs.iter().filter_map(unavailable_host_dir).collect())).await;
+    let problems: Vec<String> =
+        probed.unwrap_or_else(|error| vec![format!("a host directory does not respond: {error}")]);
+    problems
+        .iter()
+        .map(|problem| Finding::of_error("host-dirs", Status::Error, problem, "Check its mount."))
+        .collect()
 }
 
 /// Tests CRIU if the agent needs it, or if root could allow it for `dev`.

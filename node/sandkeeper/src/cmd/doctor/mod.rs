@@ -1,6 +1,7 @@
 //! `sandkeeper doctor`. Each of `services`, `host` and `cluster` gathers facts within a timeout, and then turns them into
 //! findings with pure functions.
 
+mod bundle;
 mod cluster;
 mod container;
 mod finding;
@@ -15,9 +16,12 @@ use sandkeeper_async::blocking;
 use sandkeeper_cli_base::context::Globals;
 use sandkeeper_cli_base::error::CliError;
 use sandkeeper_cli_base::output::{self, Output};
+use sandkeeper_cli_base::parse;
 use sandkeeper_client::DEFAULT_DEADLINE;
 use sandkeeper_setup::self_test::Download;
 
+use self::bundle::Bundle;
+use self::cluster::Checked;
 use self::finding::Report;
 use self::probe::Prober;
 use self::services::Installation;
@@ -36,6 +40,7 @@ use self::services::Installation;
 #[command(after_help = "Examples:\n  sandkeeper doctor\n  \
     sudo sandkeeper doctor host --strict\n  \
     sandkeeper doctor host --url https://pypi.org/\n  \
+    sudo sandkeeper doctor --bundle support.tar.gz\n  \
     sandkeeper doctor cluster --servers node-1:7600\n  \
     sandkeeper doctor -o json | jq '.findings[] | select(.status != \"ok\")'\n\n\
     Exit codes: 0 no errors, 1 errors, 2 usage error, 3 cluster unreachable or without a quorum.")]
@@ -49,6 +54,10 @@ pub struct DoctorArgs {
     config_dir: Option<PathBuf>,
     #[command(flatten)]
     download: Download,
+    /// Also write what support needs to this new file, as a .tar.gz: the findings, the cluster's status, and the services'
+    /// settings, metrics and logs, without secrets or users' data
+    #[arg(long, value_name = "FILE", value_parser = parse::path())]
+    bundle: Option<PathBuf>,
     /// Also exit with 1 if there are warnings
     #[arg(long)]
     strict: bool,
@@ -65,6 +74,7 @@ pub async fn run(args: DoctorArgs, globals: Globals) -> Result<(), CliError> {
     if args.download.url.is_some() && args.scope == Some(Scope::Cluster) {
         return Err(CliError::Usage("--url tests this machine; use it with `doctor host`".to_owned()));
     }
+    let bundle = args.bundle.as_deref().map(Bundle::begin).transpose()?;
     let prober = Prober(globals.deadline.unwrap_or(DEFAULT_DEADLINE));
     let installation = Installation::find(args.config_dir, prober).await?;
     let of_host = async {
@@ -80,14 +90,19 @@ pub async fn run(args: DoctorArgs, globals: Globals) -> Result<(), CliError> {
     };
     let of_cluster = async {
         match args.scope {
-            Some(Scope::Host) => Ok(Vec::new()),
+            Some(Scope::Host) => Ok(Checked::default()),
             scope => Box::pin(cluster::check(globals.clone(), &installation, scope.is_some(), prober)).await,
         }
     };
     let (host, cluster) =
         output::with_progress("Checking", async { tokio::join!(of_host, of_cluster) }).await;
     blocking(probe::kill_hung_programs).await;
-    let report = Report::new([host, cluster?].concat());
+    let cluster = cluster?;
+    let report = Report::new([host, cluster.findings].concat());
+    if let Some(bundle) = bundle {
+        let collected = bundle.write(&report, &cluster.facts, &installation, prober);
+        output::with_progress("Collecting", Box::pin(collected)).await?;
+    }
     let format = Output::new(globals.output);
     let printed = if format.is_table() { output::text(&report.text()) } else { format.value(&report) };
     match report.exit_code(args.strict) {

@@ -38,6 +38,8 @@ pub struct Installation {
     pub has_admin: bool,
     /// The agent's settings file.
     pub agent_file: Option<PathBuf>,
+    /// The settings file of each service, with its role.
+    pub files: Vec<(&'static str, PathBuf)>,
     findings: Vec<Finding>,
 }
 
@@ -67,6 +69,7 @@ impl Installation {
             None => found.add_units(prober).await,
         };
         found.exists |= !files.is_empty();
+        found.files.clone_from(&files);
         for (role, file) in files {
             let name = file.display().to_string();
             if role == "agent" {
@@ -253,9 +256,11 @@ fn certificate(name: &str, info: Probed<CertificateInfo>, now: SystemTime) -> Fi
     const RENEW: &str = "Replace it, or repeat `sandkeeper setup` if that issued it. A node or an agent may need a new join token.";
     let (status, what, remedy) = match info {
         Err(error) => (Status::Error, format!("is unusable: {error}"), RENEW),
-        Ok(info) if info.not_before > now => {
-            (Status::Error, "is not valid yet".to_owned(), "Correct this machine's clock.")
-        }
+        Ok(info) if info.not_before > now => (
+            Status::Error,
+            "is not valid yet".to_owned(),
+            "Correct this machine's clock. If that is right, repeat `sandkeeper setup`.",
+        ),
         Ok(info) => match info.not_after.duration_since(now) {
             Err(past) => (Status::Error, format!("expired {} ago", human::duration(past.duration())), RENEW),
             Ok(left) if left < EXPIRY_WARNING.min(info.lifetime() / 4) => {

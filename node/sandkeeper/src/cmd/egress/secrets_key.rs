@@ -6,13 +6,16 @@ use sandkeeper_cli_base::context::Context;
 use sandkeeper_cli_base::error::CliError;
 use sandkeeper_cli_base::{human, output};
 use sandkeeper_client::v1;
+use sandkeeper_pki::generate_secrets_key;
+
+use crate::cmd::access::key_holders::KeyHolders;
 
 /// The most calls of one run. Each moves 256 KiB or 1,000 records.
 const MAX_CALLS: usize = 10_000;
 
 /// Show and rotate the keys with which the control nodes encrypt secrets
 #[derive(Args, Debug)]
-#[command(after_help = "Examples:\n  sandkeeper secret key list\n  sandkeeper secret key reencrypt")]
+#[command(after_help = "Examples:\n  sandkeeper secret key list\n  sandkeeper secret key rotate")]
 pub struct KeyArgs {
     #[command(subcommand)]
     command: KeyCommand,
@@ -23,6 +26,12 @@ enum KeyCommand {
     /// List the keys, and how many stored values need each
     #[command(visible_alias = "ls", after_help = "Examples:\n  sandkeeper secret key list")]
     List,
+    /// Give every control node a new key, and encrypt all stored values with it
+    ///
+    /// Every control node must be running. No sandbox is restarted. The CA directory that you have saved still restores
+    /// every backup, because each carries the keys, encrypted for the CA. If the command is interrupted, run it again.
+    #[command(after_help = "Examples:\n  sandkeeper secret key rotate")]
+    Rotate,
     /// Encrypt all stored values with the current key, so that the other keys can be removed
     ///
     /// First add the new key as the last line of every control node's secrets key file, and then move it to the first
@@ -34,9 +43,39 @@ enum KeyCommand {
 
 /// Runs the subcommand.
 pub async fn run(args: KeyArgs, context: &Context) -> Result<(), CliError> {
-    if matches!(args.command, KeyCommand::List) {
-        return list(context).await.map(drop);
+    match args.command {
+        KeyCommand::List => list(context).await.map(drop),
+        KeyCommand::Rotate => {
+            install_new_key(context).await?;
+            reencrypt(context).await?;
+            output::note(
+                "The new key encrypts all secrets. Your saved CA directory still restores every backup.",
+            );
+            Ok(())
+        }
+        KeyCommand::Reencrypt => {
+            if reencrypt(context).await?.len() > 1 {
+                output::note(
+                    "The control nodes need only the current key now. Keep a copy of the others for earlier backups.",
+                );
+            }
+            Ok(())
+        }
     }
+}
+
+async fn install_new_key(context: &Context) -> Result<(), CliError> {
+    let holders = KeyHolders::find(&context.client).await?;
+    let secrets_key = generate_secrets_key().map_err(anyhow::Error::new)?;
+    let mut request = v1::InstallKeysRequest { secrets_key, ..Default::default() };
+    // Any node may become the leader, so all must decrypt with the key before one encrypts with it.
+    holders.install(&request).await?;
+    request.encrypt_with_secrets_key = true;
+    holders.install(&request).await
+}
+
+/// Prints and returns the keys.
+async fn reencrypt(context: &Context) -> Result<Vec<v1::SecretsKey>, CliError> {
     for _ in 0..MAX_CALLS {
         if context.client.reencrypt_secrets().await?.done {
             break;
@@ -50,12 +89,7 @@ pub async fn run(args: KeyArgs, context: &Context) -> Result<(), CliError> {
             anyhow!("some values still need the key {}; {advice}, or replace them", key.key_id).into()
         );
     }
-    if keys.len() > 1 {
-        output::note(
-            "The control nodes need only the current key now. Keep a copy of the others for earlier backups.",
-        );
-    }
-    Ok(())
+    Ok(keys)
 }
 
 async fn list(context: &Context) -> Result<Vec<v1::SecretsKey>, CliError> {

@@ -28,6 +28,7 @@ fn status(agent: &v1::Agent) -> String {
 /// A table of agents with their allocated and total capacity.
 pub fn rows(agents: &[v1::Agent]) -> String {
     let with_disk = agents.iter().any(|agent| agent.total.is_some_and(|total| total.disk_bytes > 0));
+    let with_hardening = agents.iter().any(|agent| agent.lacks_hardening);
     let row = |agent: &v1::Agent| {
         let (total, used) = (agent.total.unwrap_or_default(), agent.allocated.unwrap_or_default());
         let mut row = vec![
@@ -44,11 +45,13 @@ pub fn rows(agents: &[v1::Agent]) -> String {
                 .then(|| format!("{}/{}", human::bytes(used.disk_bytes), human::bytes(total.disk_bytes))),
         );
         row.extend([human::pairs(&agent.labels), agent.version.clone()]);
+        row.extend(with_hardening.then(|| if agent.lacks_hardening { "no" } else { "yes" }.to_owned()));
         row
     };
     let mut header = vec!["AGENT", "STATUS", "POOL", "RUNTIME", "SLOTS", "CPU", "MEMORY"];
     header.extend(with_disk.then_some("DISK"));
     header.extend(["LABELS", "VERSION"]);
+    header.extend(with_hardening.then_some("HARDENED"));
     output::table(&header, agents.iter().map(row))
 }
 
@@ -80,6 +83,7 @@ pub fn details(agent: &v1::Agent) -> String {
         ("reason", agent.reason.clone()),
         ("lost since", if agent.lost_since == 0 { String::new() } else { human::moment(agent.lost_since) }),
         ("drain", agent.drain.as_ref().map_or_else(String::new, describe_drain)),
+        ("hardened", if agent.lacks_hardening { "no, although the cluster is" } else { "" }.to_owned()),
         ("store error", agent.store_error.clone()),
         ("tunnel error", agent.tunnel_error.clone()),
         ("pool", agent.pool.clone()),

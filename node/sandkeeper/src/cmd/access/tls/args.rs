@@ -8,7 +8,7 @@ use sandkeeper_cli_base::parse;
 
 /// Create, inspect, rotate and revoke certificates
 ///
-/// Only `rotate`, `revoke` and `revocations` contact the cluster. The other commands work on local files.
+/// Only `rotate`, `confirm-saved`, `revoke` and `revocations` contact the cluster. The other commands work on local files.
 #[derive(Args, Debug)]
 #[command(after_help = "Examples:\n  \
     sandkeeper tls init pki --node node-1=10.0.0.1 --node node-2=10.0.0.2 --node node-3=10.0.0.3\n  \
@@ -33,15 +33,19 @@ pub(super) enum TlsCommand {
         #[arg(value_parser = parse::path())]
         path: PathBuf,
     },
-    /// Replace the CA in three steps, without a restart
+    /// Replace the CA, without a restart
     ///
-    /// Each step updates the CA directory and the TLS directories in it, and prints which files to copy to the control
+    /// `all` does the whole rotation: it gives the new CA to every control node, waits for the agents, and drops the old
+    /// CA. Clients that have only the old ca.crt keep working until the next rotation, but client certificates must be
+    /// replaced. It needs --servers, but no credentials. If it is interrupted, run it again.
+    ///
+    /// The other steps are for copying the files yourself. Each step updates the CA directory and the TLS directories in it, and prints which files to copy to the control
     /// nodes. Finish a step on every node before you run the next one.
     ///
     /// With --servers, `issue` warns of nodes and agents that do not trust the new CA, and `retire` is refused until all
     /// of them have a certificate from it. The check needs no credentials.
     #[command(
-        after_help = "Examples:\n  sandkeeper tls rotate trust pki\n  sandkeeper tls rotate issue pki\n  \
+        after_help = "Examples:\n  sandkeeper tls rotate all /root/pki\n  sandkeeper tls rotate trust pki\n  sandkeeper tls rotate issue pki\n  \
         sandkeeper tls rotate retire pki --servers 10.0.0.1:7600"
     )]
     Rotate {
@@ -54,6 +58,15 @@ pub(super) enum TlsCommand {
         /// Do not check the nodes and agents. Those that lack the new CA are locked out
         #[arg(long)]
         force: bool,
+    },
+    /// Record that the CA directory is saved again after a rotation
+    ///
+    /// Until then, `sandkeeper doctor` fails. Name the saved copy, which is checked against the cluster's CA.
+    #[command(after_help = "Examples:\n  sandkeeper tls confirm-saved /mnt/safe/pki")]
+    ConfirmSaved {
+        /// The saved copy of the CA directory
+        #[arg(value_parser = parse::path())]
+        dir: PathBuf,
     },
     /// Revoke all certificates that an identity has been given so far
     ///
@@ -128,6 +141,8 @@ pub(super) enum Step {
     Trust,
     /// Sign with the new CA
     Issue,
-    /// Stop trusting the old CA, and delete its keys
+    /// Stop trusting the old CA, and delete its issuer's key
     Retire,
+    /// Take all three steps, and give the files to the control nodes
+    All,
 }

@@ -2,6 +2,7 @@
 
 mod args;
 mod readiness;
+mod rotation;
 mod show;
 
 use std::collections::HashSet;
@@ -28,6 +29,18 @@ pub async fn run(args: TlsArgs, globals: Globals) -> Result<(), CliError> {
         TlsCommand::Init(args) => init(&args, output),
         TlsCommand::Issue(args) => issue(args, output),
         TlsCommand::Show { path } => show::run(&path, output),
+        TlsCommand::Rotate { step: Step::All, dir, force } => {
+            let updated = Box::pin(rotation::run(&dir, globals.with_context()?, force)).await?;
+            report(output, &dir, ("Updated", &updated), &rotation::next_steps(&dir))
+        }
+        TlsCommand::ConfirmSaved { dir } => {
+            let saved_root = CaDirectory::open(&dir)?.root()?.info().fingerprint.clone();
+            let request = v1::SetProtectionRequest { saved_root, ..Default::default() };
+            let response = Context::new(globals.with_context()?)?.client.set_protection(request).await?;
+            output.response(&response, |_| {
+                format!("The keys in {} restore every backup from now on.", dir.display())
+            })
+        }
         TlsCommand::Rotate { step, dir, force } => {
             let cluster = (!force).then(|| globals.with_context()).transpose()?;
             rotate(step, &dir, cluster.as_ref(), output).await
@@ -113,10 +126,11 @@ async fn rotate(step: Step, dir: &Path, cluster: Option<&Globals>, output: Outpu
             "Copy issuer.crt and issuer.key to every control node, and tls.crt to the clients that have one.\n\
              Wait 2 minutes for the nodes and agents to renew. Then run `sandkeeper tls rotate retire`.",
         ),
-        Step::Retire => (
+        Step::Retire | Step::All => (
             ca.retire_previous()?,
             "Copy ca.crt to every control node and client.\n\
-             If that locks anybody out, use ca/previous.crt as ca.crt, which trusts both CAs.",
+             If that locks anybody out, use ca/previous.crt as ca.crt, which trusts both CAs.\n\
+             Then save this directory again, and run `sandkeeper tls confirm-saved` with the saved copy.",
         ),
     };
     report(output, dir, ("Updated", &updated), next)?;

@@ -59,15 +59,25 @@ pub(super) async fn not_ready(
 
 /// Writes a certificate of the signing CA to `dir`. Returns it with the fingerprint of that CA's root.
 fn enrol(ca: &CaDirectory, needs: Needs, dir: &Path) -> anyhow::Result<(Credentials, String)> {
-    ca.issue(&Profile::new(ca.identity(IDENTITY)?).with_lifetime(LIFETIME), Some(dir))?;
+    let credentials = temporary_credentials(ca, IDENTITY, dir)?;
     let root = ca.signing_root()?;
     if needs == Needs::Certificate {
         files::write(dir, files::CA, &root)?;
     }
+    Ok((credentials, CertificateInfo::from_pem(&root)?.fingerprint))
+}
+
+/// Writes a short-lived certificate of the signing CA to `dir`.
+pub(super) fn temporary_credentials(
+    ca: &CaDirectory,
+    identity: &str,
+    dir: &Path,
+) -> anyhow::Result<Credentials> {
+    ca.issue(&Profile::new(ca.identity(identity)?).with_lifetime(LIFETIME), Some(dir))?;
     let mut credentials = Credentials::default();
     [credentials.ca_file, credentials.cert_file, credentials.key_file] =
         [files::CA, files::CERTIFICATE, files::KEY].map(|name| Some(dir.join(name)));
-    Ok((credentials, CertificateInfo::from_pem(&root)?.fingerprint))
+    Ok(credentials)
 }
 
 async fn survey(context: &Context, needs: Needs, root: &str) -> Result<Vec<String>, CliError> {
@@ -109,7 +119,7 @@ fn cause(error: &str) -> String {
     error.split_once("; ").map_or(error, |(cause, _)| cause).replace("a trusted CA", "the new CA")
 }
 
-fn list(mut lines: Vec<String>) -> Option<String> {
+pub(super) fn list(mut lines: Vec<String>) -> Option<String> {
     if lines.len() > NAMED {
         let more = lines.split_off(NAMED).len();
         lines.push(format!("and {more} more"));

@@ -13,7 +13,9 @@ use sandkeeper_cli_base::interrupt::Interrupt;
 use sandkeeper_cli_base::output::{self, Output, with_progress};
 use sandkeeper_client::{BackupStream, Client};
 use sandkeeper_control::backup::{self, BackupInfo, RestoredInfo};
+use sandkeeper_control::internal::backup_contents::examine_restored;
 use sandkeeper_daemons::node_name::new_node_name;
+use sandkeeper_setup::ca_directory::CaDirectory;
 use serde::Serialize;
 use tokio::io::AsyncWriteExt as _;
 
@@ -173,18 +175,35 @@ pub async fn restore(
     file: PathBuf,
     data_dir: PathBuf,
     name: Option<String>,
+    keys: Option<PathBuf>,
     output: Output,
 ) -> Result<(), CliError> {
     let name = new_node_name(name).map_err(|problem| CliError::Usage(format!("--name: {problem}")))?;
+    let ca = keys.as_deref().map(CaDirectory::open).transpose()?;
     let downloaded = stored::download(&file).await?;
     let from = downloaded.as_ref().map_or_else(|| file.clone(), |copy| copy.path().to_owned());
     let (to, called) = (data_dir.clone(), name.clone());
     let now = human::now_nanos();
     let restored = blocking(move || backup::restore(&from, &to, &called, now).map_err(Error::new));
     let RestoredInfo { backup, cluster_id, node_id } = with_progress("restoring", restored).await?;
+    let restored_dir = data_dir.clone();
+    blocking(move || ca.map_or(Ok(()), |ca| recover_keys(&ca, &restored_dir))).await?;
     let backup = ShownBackup::of(&file, &backup);
     let shown = ShownRestore { backup, data_dir, name, cluster_id, node_id: node_id.to_string() };
     if output.is_table() { output::text(&restored_text(&shown)) } else { output.value(&shown) }
+}
+
+/// Adds the escrowed keys of a restored state to the CA directory. Blocks.
+fn recover_keys(ca: &CaDirectory, data_dir: &Path) -> anyhow::Result<()> {
+    let Some((_, contents)) = examine_restored(data_dir)? else {
+        anyhow::bail!("cannot read the restored state")
+    };
+    let keys = ca.secrets_keys_for(&contents)?;
+    ca.write_secrets_keys(&keys)?;
+    for id in contents.missing_keys(&keys).unwrap_or_default() {
+        output::warning(&format!("some secrets need the key {id}, which --keys lacks and cannot decrypt"));
+    }
+    Ok(())
 }
 
 fn restored_text(restored: &ShownRestore) -> String {
