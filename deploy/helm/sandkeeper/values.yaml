@@ -43,6 +43,10 @@ server:
   resources:
     requests: { cpu: 500m, memory: 1Gi }
   env: []
+  # Added to the pod's `volumes` and to the container's `volumeMounts`.
+  extraVolumes: []
+  extraVolumeMounts: []
+  podLabels: {}
   podAnnotations: {}
   nodeSelector: {}
   tolerations: []
@@ -66,6 +70,8 @@ agent:
   tlsSecret: ""
   # A Secret with a join token under the key `token`, in place of tlsSecret. Each agent then gets its own certificate.
   joinTokenSecret: ""
+  # A Secret of the type kubernetes.io/dockerconfigjson, with the logins for the images of sandboxes.
+  registrySecret: ""
   # For example: {slots: 64, memory: 48GiB, network_nat: true, labels: {zone: a}}
   settings:
     # Keep this above the kubelet's eviction threshold, which is 15% by default.
@@ -86,6 +92,9 @@ agent:
   resources:
     requests: { cpu: 100m, memory: 256Mi }
   env: []
+  extraVolumes: []
+  extraVolumeMounts: []
+  podLabels: {}
   podAnnotations: {}
   # Kubernetes does not count what sandboxes use, so agents run only on machines with this label.
   nodeSelector:
@@ -117,6 +126,9 @@ gateway:
   resources:
     requests: { cpu: 100m, memory: 128Mi }
   env: []
+  extraVolumes: []
+  extraVolumeMounts: []
+  podLabels: {}
   podAnnotations: {}
   nodeSelector: {}
   tolerations: []

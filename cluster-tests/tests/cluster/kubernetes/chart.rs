@@ -57,9 +57,35 @@ async fn the_chart_takes_all_options_and_names_bad_values() {
         ("agent.dataDir=relative", "dataDir"),
         ("server.settings.bootstrap_expect=5", "server.settings.bootstrap_expect is set by the chart"),
         ("agent.tlsSecret=a,agent.joinTokenSecret=b", "choose one"),
+        ("agent.registrySecret=a,agent.settings.registry_config=b", "choose one"),
+        (r"server.podLabels.app\.kubernetes\.io/component=agent", "is set by the chart"),
+        ("gateway.podLabels.team=a/b", "podLabels"),
+        ("server.extraVolumes[0].name=data", "is used by the chart"),
+        ("agent.extraVolumeMounts[0].name=extra", "mountPath"),
     ] {
         let rendered = helm(&format!("template --set {values} sandkeeper")).await;
         assert!(rendered.code == Some(1) && rendered.stderr.contains(error), "{values}: {rendered:#?}");
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs helm"]
+async fn pods_get_their_labels_volumes_and_registry_logins() {
+    let options = "-f cluster-tests/tests/scripts/kubernetes/all-options.yaml --set restore=true";
+    // Non-voters have the second pod template in server.yaml.
+    for (file, component, pods) in
+        [("server", "server", 2), ("restore", "server", 1), ("agent", "agent", 1), ("gateway", "gateway", 1)]
+    {
+        let rendered = helm(&format!("template {options} -s templates/{file}.yaml sandkeeper")).await;
+        assert_eq!(rendered.code, Some(0), "{}", rendered.stderr);
+        let count = |text: &str| rendered.stdout.matches(text).count();
+        // A label in a selector would be a further match.
+        assert_eq!(count(&format!("\"example.com/team\": \"{component}\"")), pods, "{file}");
+        assert_eq!(count(&format!("name: {component}-extra")), 2 * pods, "{file}");
+        assert_eq!(count("imagePullSecrets:"), pods, "{file}");
+        for text in ["SANDKEEPER_REGISTRY_CONFIG", "secretName: \"logins\""] {
+            assert_eq!(count(text), usize::from(file == "agent"), "{file}: {text}");
+        }
     }
 }
 

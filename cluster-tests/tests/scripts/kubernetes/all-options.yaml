@@ -13,6 +13,9 @@ server:
   tolerations: [{ operator: Exists }]
   priorityClassName: high
   serviceAccountName: store
+  podLabels: { example.com/team: server }
+  extraVolumes: [{ name: server-extra, emptyDir: {} }]
+  extraVolumeMounts: [{ name: server-extra, mountPath: /mnt/extra }]
 nonVoters:
   replicas: 1
   serviceType: NodePort
@@ -20,11 +23,18 @@ nonVoters:
   tolerations: [{ key: example.com/data, operator: Exists }]
 agent:
   updateStrategy: OnDelete
+  registrySecret: logins
+  podLabels: { example.com/team: agent }
+  extraVolumes: [{ name: agent-extra, emptyDir: {} }]
+  extraVolumeMounts: [{ name: agent-extra, mountPath: /mnt/extra }]
   monitoringPort: 0
   env: [{ name: SANDKEEPER_LOG_LEVEL, value: info }]
   settings: { userns: false, plain_http: ["registry.internal:5000"], labels: { example.com/zone: a } }
 gateway:
   httpsSecret: https
+  podLabels: { example.com/team: gateway }
+  extraVolumes: [{ name: gateway-extra, emptyDir: {} }]
+  extraVolumeMounts: [{ name: gateway-extra, mountPath: /mnt/extra }]
   monitoringPort: 0
   serviceType: LoadBalancer
   settings: { domain: sandboxes.example, ssh_template: default/box }

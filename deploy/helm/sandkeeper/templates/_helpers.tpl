@@ -6,6 +6,27 @@ app.kubernetes.io/instance: {{ (first .).Release.Name | quote }}
 app.kubernetes.io/component: {{ last . }}
 {{- end }}
 
+{{/* A pod's labels. Takes the root context, the value podLabels and the component. Selectors depend on the chart's own labels. */}}
+{{- define "sandkeeper.podLabels" -}}
+{{- $own := include "sandkeeper.labels" . }}
+{{- $own }}
+{{- range $key, $value := index . 1 }}
+{{- if hasKey (fromYaml $own) $key }}
+{{- fail (printf "the label %s in podLabels is set by the chart; remove it" $key) }}
+{{- end }}
+{{ quote $key }}: {{ quote $value }}
+{{- end }}
+{{- end }}
+
+{{/* Rejects extra volumes that have the name of one of the chart's. Takes the root context, those names and the component. */}}
+{{- define "sandkeeper.reserveVolumes" -}}
+{{- range (get (first .).Values (last .)).extraVolumes }}
+{{- if has .name (index $ 1 | splitList " ") }}
+{{- fail (printf "the name %s in %s.extraVolumes is used by the chart; choose another" .name (last $)) }}
+{{- end }}
+{{- end }}
+{{- end }}
+
 {{/* The headless Service of the named StatefulSet. The namespace is filled in when a pod starts, so that kustomize can change it. */}}
 {{- define "sandkeeper.peers" -}}
 {{ . }}-peers.$(POD_NAMESPACE).svc
@@ -48,14 +69,15 @@ app.kubernetes.io/component: {{ last . }}
 
 {{/* A pod's metadata. Takes the root context, the monitoring port, the settings files and the component. */}}
 {{- define "sandkeeper.podMetadata" -}}
+{{- $values := get (first .).Values (last .) }}
 {{- $annotations := dict "checksum/config" (index . 2 | sha256sum) }}
 {{- with index . 1 }}
 {{- $_ := merge $annotations (dict "prometheus.io/scrape" "true" "prometheus.io/port" (toString .)) }}
 {{- end -}}
 labels:
-  {{- include "sandkeeper.labels" . | nindent 2 }}
+  {{- include "sandkeeper.podLabels" (list (first .) $values.podLabels (last .)) | nindent 2 }}
 annotations:
-  {{- mergeOverwrite $annotations (get (first .).Values (last .)).podAnnotations | toYaml | nindent 2 }}
+  {{- mergeOverwrite $annotations $values.podAnnotations | toYaml | nindent 2 }}
 {{- end }}
 
 {{/* What the specs of all pods have in common. */}}

@@ -3,6 +3,10 @@
 {{- $this := list . "agent" }}
 {{- $values := .Values.agent }}
 {{- include "sandkeeper.reserve" (list . "agent_id data_dir tls_dir join_token_file servers host runtime containerd_address listen_http" "agent") }}
+{{- include "sandkeeper.reserveVolumes" (list . "data networks containerd images devices cgroups config secret registry" "agent") }}
+{{- if and $values.registrySecret (hasKey $values.settings "registry_config") }}
+{{- fail "agent.registrySecret and agent.settings.registry_config are both set; choose one" }}
+{{- end }}
 {{- if and $values.tlsSecret $values.joinTokenSecret }}
 {{- fail "agent.tlsSecret and agent.joinTokenSecret are both set; choose one" }}
 {{- end }}
@@ -86,6 +90,11 @@ spec:
             - name: KEEP_RUNTIME_OF
               value: {{ quote $data }}
           {{- end }}
+          {{- if $values.registrySecret }}
+            # A variable and not a setting, so that `agent image pull` in this pod has the logins too.
+            - name: SANDKEEPER_REGISTRY_CONFIG
+              value: /etc/sandkeeper/registry/config.json
+          {{- end }}
           {{- with .Values.storeCredentialsSecret }}
           envFrom:
             - secretRef: { name: {{ quote . }} }
@@ -115,6 +124,13 @@ spec:
             - { name: cgroups, mountPath: /sys/fs/cgroup }
             - { name: config, mountPath: /etc/sandkeeper/config, readOnly: true }
             - { name: secret, mountPath: /etc/sandkeeper/secret, readOnly: true }
+            {{- if $values.registrySecret }}
+            # The kubelet would not update a file that is mounted with subPath.
+            - { name: registry, mountPath: /etc/sandkeeper/registry, readOnly: true }
+            {{- end }}
+            {{- with $values.extraVolumeMounts }}
+            {{- toYaml . | nindent 12 }}
+            {{- end }}
       volumes:
         - name: data
           hostPath: { path: {{ quote $data }}, type: DirectoryOrCreate }
@@ -141,4 +157,11 @@ spec:
           {{- else }}
           secret: { secretName: {{ $values.tlsSecret | default (print $name "-agent-tls") | quote }}, defaultMode: 256 }
           {{- end }}
+        {{- with $values.registrySecret }}
+        - name: registry
+          secret: { secretName: {{ quote . }}, defaultMode: 256, items: [{ key: .dockerconfigjson, path: config.json }] }
+        {{- end }}
+        {{- with $values.extraVolumes }}
+        {{- toYaml . | nindent 8 }}
+        {{- end }}
 {{- end }}

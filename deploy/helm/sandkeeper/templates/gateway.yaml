@@ -3,6 +3,7 @@
 {{- $this := list . "gateway" }}
 {{- $values := .Values.gateway }}
 {{- include "sandkeeper.reserve" (list . "servers listen_metrics" "gateway") }}
+{{- include "sandkeeper.reserveVolumes" (list . "config secret https" "gateway") }}
 {{- $settings := dict "listen" "0.0.0.0:7603" "dns_listen" "off" }}
 {{- range $key, $file := dict "ca_file" "ca.crt" "cert_file" "tls.crt" "key_file" "tls.key" "signing_key_file" "signing.key" }}
 {{- $_ := set $settings $key (print "/etc/sandkeeper/secret/" $file) }}
@@ -107,6 +108,9 @@ spec:
             {{- if $values.httpsSecret }}
             - { name: https, mountPath: /etc/sandkeeper/https, readOnly: true }
             {{- end }}
+            {{- with $values.extraVolumeMounts }}
+            {{- toYaml . | nindent 12 }}
+            {{- end }}
       volumes:
         - name: config
           configMap: { name: {{ $name }}-gateway }
@@ -116,5 +120,8 @@ spec:
         {{- with $values.httpsSecret }}
         - name: https
           secret: { secretName: {{ quote . }}, defaultMode: 288 }
+        {{- end }}
+        {{- with $values.extraVolumes }}
+        {{- toYaml . | nindent 8 }}
         {{- end }}
 {{- end }}

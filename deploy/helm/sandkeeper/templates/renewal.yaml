@@ -66,7 +66,7 @@ spec:
       template:
         metadata:
           labels:
-            {{- include "sandkeeper.labels" $this | nindent 12 }}
+            {{- include "sandkeeper.podLabels" (list . .Values.server.podLabels "renewal") | nindent 12 }}
         spec:
           {{- include "sandkeeper.pod" $this | nindent 10 }}
           {{- include "sandkeeper.restrictedPod" . | nindent 10 }}

@@ -19,7 +19,7 @@ kind: Pod
 metadata:
   name: {{ $name }}-restore
   labels:
-    {{- include "sandkeeper.labels" (list . "restore") | nindent 4 }}
+    {{- include "sandkeeper.podLabels" (list . .Values.server.podLabels "restore") | nindent 4 }}
 spec:
   {{- include "sandkeeper.pod" $server | nindent 2 }}
   {{- include "sandkeeper.restrictedPod" . | nindent 2 }}
@@ -35,9 +35,15 @@ spec:
       volumeMounts:
         - { name: data, mountPath: /data }
         - { name: tmp, mountPath: /tmp }
+        {{- with .Values.server.extraVolumeMounts }}
+        {{- toYaml . | nindent 8 }}
+        {{- end }}
   volumes:
     - name: data
       persistentVolumeClaim: { claimName: data-{{ $name }}-0 }
     - name: tmp
       emptyDir: {}
+    {{- with .Values.server.extraVolumes }}
+    {{- toYaml . | nindent 4 }}
+    {{- end }}
 {{- end }}

@@ -1,5 +1,6 @@
 {{- $release := .Release.Name }}
 {{- include "sandkeeper.reserve" (list . "name data_dir tls_dir join bootstrap_expect non_voter advertise_api advertise_peer" "server") }}
+{{- include "sandkeeper.reserveVolumes" (list . "data config secret tls tmp" "server") }}
 {{- $settings := dict "data_dir" "/data/server" "tls_dir" "/etc/sandkeeper/tls" }}
 {{- $_ := merge $settings (dict "listen_api" "0.0.0.0:7600" "listen_peer" "0.0.0.0:7601" "listen_http" "0.0.0.0:7602") }}
 {{- $config := mergeOverwrite $settings .Values.server.settings | include "sandkeeper.toml" | trim }}
@@ -191,6 +192,9 @@ spec:
             - { name: secret, mountPath: /etc/sandkeeper/secret, readOnly: true }
             - { name: tls, mountPath: /etc/sandkeeper/tls }
             - { name: tmp, mountPath: /tmp }
+            {{- with $values.extraVolumeMounts }}
+            {{- toYaml . | nindent 12 }}
+            {{- end }}
       volumes:
         - name: config
           configMap: { name: {{ $release }}-server }
@@ -201,6 +205,9 @@ spec:
           emptyDir: { medium: Memory, sizeLimit: 4Mi }
         - name: tmp
           emptyDir: {}
+        {{- with $values.extraVolumes }}
+        {{- toYaml . | nindent 8 }}
+        {{- end }}
   volumeClaimTemplates:
     - apiVersion: v1
       kind: PersistentVolumeClaim
