@@ -84,6 +84,8 @@ tests:
     input_series:
       - series: sandkeeper_raft_term{instance="node-1"}
         values: 1x5 2x4 3+1x25
+      - series: process_start_time_seconds{instance="node-1"}
+        values: -3600x36
     alert_rule_test:
       - {alertname: SandkeeperFrequentElections, eval_time: 10m, exp_alerts: []}
       - alertname: SandkeeperFrequentElections
@@ -242,13 +244,13 @@ tests:
     interval: 1m
     input_series:
       - series: sandkeeper_disk_free_bytes{instance="node-1"}
-        values: 100000x10 99000-1000x25
+        values: 100000x10 99750-250x190
       - series: sandkeeper_disk_low_water_bytes{instance="node-1"}
-        values: 500x36
+        values: 500x201
     alert_rule_test:
-      - {alertname: SandkeeperDiskFillingUp, eval_time: 25m, exp_alerts: []}
+      - {alertname: SandkeeperDiskFillingUp, eval_time: 190m, exp_alerts: []}
       - alertname: SandkeeperDiskFillingUp
-        eval_time: 35m
+        eval_time: 197m
         exp_alerts:
           - exp_labels: {severity: warning, instance: node-1}
             exp_annotations:
@@ -353,6 +355,27 @@ tests:
               summary: The HTTPS certificate of gateway gateway-1 expires within two weeks.
               runbook: docs/operate/runbooks.md#sandkeeperhttpscertificateexpiring
 
+  - name: SandkeeperTokenExpiring
+    interval: 1m
+    input_series:
+      - series: sandkeeper_raft_has_leader{instance="node-1"}
+        values: 1x36
+      - series: sandkeeper_raft_has_leader{instance="removed"}
+        values: 0x36
+      - series: sandkeeper_tokens_expiring{instance="removed"}
+        values: 1x36
+      - series: sandkeeper_tokens_expiring{instance="node-1"}
+        values: 0x10 1x25
+    alert_rule_test:
+      - {alertname: SandkeeperTokenExpiring, eval_time: 20m, exp_alerts: []}
+      - alertname: SandkeeperTokenExpiring
+        eval_time: 22m
+        exp_alerts:
+          - exp_labels: {severity: warning}
+            exp_annotations:
+              summary: A long-lived token expires within a week.
+              runbook: docs/operate/runbooks.md#sandkeepertokenexpiring
+
   - name: SandkeeperAgentLost
     interval: 1m
     input_series:
@@ -448,7 +471,7 @@ tests:
     alert_rule_test:
       - {alertname: SandkeeperAgentSessionsUneven, eval_time: 25m, exp_alerts: []}
       - alertname: SandkeeperAgentSessionsUneven
-        eval_time: 27m
+        eval_time: 29m
         exp_alerts:
           - exp_labels: {severity: warning}
             exp_annotations:
@@ -563,6 +586,10 @@ tests:
         values: 0+10x10 110+10x25
       - series: sandkeeper_claims_total{instance="node-1", result="miss"}
         values: 0+1x10 40+30x25
+      - series: sandkeeper_warm_instances_target{instance="node-1"}
+        values: 2x36
+      - series: sandkeeper_raft_has_leader{instance="node-1"}
+        values: 1x36
     alert_rule_test:
       - {alertname: SandkeeperWarmPoolMisses, eval_time: 25m, exp_alerts: []}
       - alertname: SandkeeperWarmPoolMisses
@@ -722,6 +749,27 @@ tests:
               summary: More than 5% of the requests to gateway gateway-1 fail with a server error.
               runbook: docs/operate/runbooks.md#sandkeepergatewayerrors
 
+  - name: SandkeeperBackupsOff
+    interval: 1m
+    input_series:
+      - series: sandkeeper_raft_is_leader{instance="node-1"}
+        values: 1x36
+      - series: sandkeeper_raft_is_leader{instance="removed"}
+        values: 0x36
+      - series: sandkeeper_backup_interval_seconds{instance="removed"}
+        values: 3600x36
+      - series: sandkeeper_backup_interval_seconds{instance="node-1"}
+        values: 3600x10 0x25
+    alert_rule_test:
+      - {alertname: SandkeeperBackupsOff, eval_time: 25m, exp_alerts: []}
+      - alertname: SandkeeperBackupsOff
+        eval_time: 27m
+        exp_alerts:
+          - exp_labels: {severity: warning}
+            exp_annotations:
+              summary: Scheduled backups are off.
+              runbook: docs/operate/runbooks.md#sandkeeperbackupsoff
+
   - name: SandkeeperBackupStale
     interval: 1m
     input_series:
@@ -759,6 +807,35 @@ tests:
             exp_annotations:
               summary: A scheduled backup has failed.
               runbook: docs/operate/runbooks.md#sandkeeperbackupfailing
+
+  - name: SandkeeperMachineClockWrong
+    interval: 1m
+    input_series:
+      - series: sandkeeper_wall_clock_seconds{instance="ahead"}
+        values: 0+60x10 662+60x25
+      - series: scrape_duration_seconds{instance="ahead"}
+        values: 0.01x36
+      - series: sandkeeper_wall_clock_seconds{instance="behind"}
+        values: 0+60x10 658+60x25
+      - series: scrape_duration_seconds{instance="behind"}
+        values: 8x36
+      - series: sandkeeper_wall_clock_seconds{instance="slow-scrape"}
+        values: 8+60x36
+      - series: scrape_duration_seconds{instance="slow-scrape"}
+        values: 8x36
+    alert_rule_test:
+      - {alertname: SandkeeperMachineClockWrong, eval_time: 20m, exp_alerts: []}
+      - alertname: SandkeeperMachineClockWrong
+        eval_time: 22m30s
+        exp_alerts:
+          - exp_labels: {severity: warning, instance: ahead}
+            exp_annotations:
+              summary: The clock of ahead differs from that of Prometheus by more than a second.
+              runbook: docs/operate/runbooks.md#sandkeepermachineclockwrong
+          - exp_labels: {severity: warning, instance: behind}
+            exp_annotations:
+              summary: The clock of behind differs from that of Prometheus by more than a second.
+              runbook: docs/operate/runbooks.md#sandkeepermachineclockwrong
 
   - name: SandkeeperLogLinesDropped
     interval: 1m
@@ -840,3 +917,124 @@ tests:
             exp_annotations:
               summary: The cluster has no leader that a majority follows.
               runbook: docs/operate/runbooks.md#sandkeepernoquorum
+
+  # No alert may fire in the following tests.
+  - name: An idle cluster whose leader restarts, with a node that never led and a certificate that is renewed late
+    interval: 1m
+    input_series:
+      - series: up{instance="node-1", job="sandkeeper-server"}
+        values: 1x240
+      - series: sandkeeper_raft_has_leader{instance="node-1", job="sandkeeper-server"}
+        values: 1x240
+      - series: sandkeeper_raft_voters{instance="node-1", job="sandkeeper-server"}
+        values: 3x240
+      - series: up{instance="node-2", job="sandkeeper-server"}
+        values: 1x240
+      - series: sandkeeper_raft_has_leader{instance="node-2", job="sandkeeper-server"}
+        values: 1x240
+      - series: sandkeeper_raft_voters{instance="node-2", job="sandkeeper-server"}
+        values: 3x240
+      - series: up{instance="node-3", job="sandkeeper-server"}
+        values: 1x240
+      - series: sandkeeper_raft_has_leader{instance="node-3", job="sandkeeper-server"}
+        values: 1x240
+      - series: sandkeeper_raft_voters{instance="node-3", job="sandkeeper-server"}
+        values: 3x240
+      - series: sandkeeper_raft_is_leader{instance="node-1", job="sandkeeper-server"}
+        values: 1x130 0x109
+      - series: sandkeeper_raft_is_leader{instance="node-2", job="sandkeeper-server"}
+        values: 0x130 1x109
+      - series: sandkeeper_backup_interval_seconds{instance="node-1", job="sandkeeper-server"}
+        values: 3600x240
+      - series: sandkeeper_backup_interval_seconds{instance="node-2", job="sandkeeper-server"}
+        values: 3600x240
+      - series: sandkeeper_backup_last_success_timestamp_seconds{instance="node-1", job="sandkeeper-server"}
+        values: 0x59 3600x59 7200x10 0x109
+      - series: sandkeeper_backup_last_success_timestamp_seconds{instance="node-2", job="sandkeeper-server"}
+        values: 0x132 7980x59 11580x47
+      - series: sandkeeper_backup_last_success_timestamp_seconds{instance="node-3", job="sandkeeper-server"}
+        values: 0x240
+      - series: sandkeeper_tls_certificate_expiry_timestamp_seconds{instance="node-1", job="sandkeeper-server"}
+        values: 740000x60 2595600x179
+      - series: sandkeeper_capacity{instance="node-1", job="sandkeeper-server", resource="disk_bytes"}
+        values: 0x240
+      - series: sandkeeper_capacity_free{instance="node-1", job="sandkeeper-server", resource="disk_bytes"}
+        values: 0x240
+      - series: sandkeeper_log_fsyncs_total{instance="node-1", job="sandkeeper-server"}
+        values: 5x240
+      - series: sandkeeper_log_fsync_seconds_total{instance="node-1", job="sandkeeper-server"}
+        values: 5x240
+    promql_expr_test:
+      - {expr: 'count_over_time(ALERTS{alertstate="firing"}[4h])', eval_time: 4h, exp_samples: []}
+
+  - name: Two rolling restarts
+    interval: 1m
+    input_series:
+      - series: up{instance="node-1", job="sandkeeper-server"}
+        values: 1x60
+      - series: sandkeeper_raft_has_leader{instance="node-1", job="sandkeeper-server"}
+        values: 1x60
+      - series: sandkeeper_raft_term{instance="node-1"}
+        values: 1x30 2+1x5 7x23
+      - series: sandkeeper_raft_term{instance="node-2"}
+        values: 1x30 2+1x5 7x23
+      - series: sandkeeper_raft_term{instance="node-3"}
+        values: 1x30 2+1x5 7x23
+      - series: process_start_time_seconds{instance="node-1"}
+        values: -3600x30 1860x2 2040x26
+      - series: process_start_time_seconds{instance="node-2"}
+        values: -3600x31 1920x2 2100x25
+      - series: process_start_time_seconds{instance="node-3"}
+        values: -3600x32 1980x2 2160x24
+    promql_expr_test: &nothing_fired
+      - {expr: 'count_over_time(ALERTS{alertstate="firing"}[1h])', eval_time: 1h, exp_samples: []}
+
+  - name: A new machine pulls its first images
+    interval: 1m
+    input_series:
+      - series: up{instance="node-1", job="sandkeeper-server"}
+        values: 1x60
+      - series: sandkeeper_raft_has_leader{instance="node-1", job="sandkeeper-server"}
+        values: 1x60
+      - series: sandkeeper_disk_free_bytes{instance="node-1"}
+        values: 20000x5 15000x54
+      - series: sandkeeper_disk_low_water_bytes{instance="node-1"}
+        values: 500x60
+    promql_expr_test: *nothing_fired
+
+  - name: The fleet grows between the scrapes of two nodes
+    interval: 1m
+    input_series:
+      - series: up{instance="node-1", job="sandkeeper-server"}
+        values: 1x60
+      - series: sandkeeper_raft_has_leader{instance="node-1", job="sandkeeper-server"}
+        values: 1x60
+      - series: sandkeeper_agent_sessions{instance="node-1"}
+        values: 10+4x60
+      - series: sandkeeper_agent_sessions{instance="node-2"}
+        values: 12+4x60
+    promql_expr_test: *nothing_fired
+
+  - name: A user mistypes an image twice
+    interval: 1m
+    input_series:
+      - series: up{instance="node-1", job="sandkeeper-server"}
+        values: 1x60
+      - series: sandkeeper_raft_has_leader{instance="node-1", job="sandkeeper-server"}
+        values: 1x60
+      - series: sandkeeper_agent_image_pulls_total{instance="worker-1", outcome="failed"}
+        values: 0x10 1x7 2x60
+    promql_expr_test: *nothing_fired
+
+  - name: No template has a pool
+    interval: 1m
+    input_series:
+      - series: up{instance="node-1", job="sandkeeper-server"}
+        values: 1x60
+      - series: sandkeeper_raft_has_leader{instance="node-1", job="sandkeeper-server"}
+        values: 1x60
+      - series: sandkeeper_claims_total{instance="node-1", job="sandkeeper-server", result="miss"}
+        values: 0+10x60
+      - series: sandkeeper_warm_instances_target{instance="node-1", job="sandkeeper-server"}
+        values: 0x60
+    promql_expr_test: *nothing_fired

@@ -41,7 +41,10 @@ groups:
           runbook: docs/operate/runbooks.md#sandkeepernodecutoff
 
       - alert: SandkeeperFrequentElections
-        expr: max by (cluster) (changes(sandkeeper_raft_term[15m])) > 3
+        # In a rolling restart, each node may hand over the leadership once.
+        expr: |
+          max by (cluster) (changes(sandkeeper_raft_term[15m]))
+          - sum by (cluster) (time() - process_start_time_seconds < bool 900 and on (job, instance) sandkeeper_raft_term) > 3
         labels: {severity: warning}
         annotations:
           summary: The cluster has had more than three elections in 15 minutes.
@@ -120,9 +123,11 @@ groups:
           runbook: docs/operate/runbooks.md#sandkeeperdisklow
 
       - alert: SandkeeperDiskFillingUp
+        # The prediction needs three hours of samples. Otherwise a new machine's first image pulls look like a trend.
         expr: |
           sandkeeper_disk_free_bytes < 2 * sandkeeper_disk_low_water_bytes
-          or predict_linear(sandkeeper_disk_free_bytes[6h], 4 * 3600) < sandkeeper_disk_low_water_bytes
+          or (predict_linear(sandkeeper_disk_free_bytes[6h], 4 * 3600) < sandkeeper_disk_low_water_bytes
+            and count_over_time(sandkeeper_disk_free_bytes[3h] offset 3h))
         for: 15m
         labels: {severity: warning}
         annotations:
@@ -178,6 +183,15 @@ groups:
           summary: The HTTPS certificate of gateway {{ $labels.instance }} expires within two weeks.
           runbook: docs/operate/runbooks.md#sandkeeperhttpscertificateexpiring
 
+      - alert: SandkeeperTokenExpiring
+        expr: |
+          max by (cluster) (sandkeeper_tokens_expiring and on (job, instance) sandkeeper_raft_has_leader == 1) > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: A long-lived token expires within a week.
+          runbook: docs/operate/runbooks.md#sandkeepertokenexpiring
+
   - name: sandkeeper-agents
     rules:
       - alert: SandkeeperAgentLost
@@ -223,7 +237,10 @@ groups:
           runbook: docs/operate/runbooks.md#sandkeeperagentnotready
 
       - alert: SandkeeperAgentSessionsUneven
-        expr: max by (cluster) (sandkeeper_agent_sessions) - min by (cluster) (sandkeeper_agent_sessions) > 0
+        # Nodes are scraped at different times, so their latest samples differ while the fleet grows or shrinks.
+        expr: |
+          max by (cluster) (min_over_time(sandkeeper_agent_sessions[2m]))
+          - min by (cluster) (max_over_time(sandkeeper_agent_sessions[2m])) > 0
         for: 15m
         labels: {severity: warning}
         annotations:
@@ -241,9 +258,11 @@ groups:
           runbook: docs/operate/runbooks.md#sandkeeperagentstartsfailing
 
       - alert: SandkeeperImagePullsFailing
+        # An agent that has its images rarely pulls, so a few mistyped names would be most of its pulls.
         expr: |
           sum without (outcome) (rate(sandkeeper_agent_image_pulls_total{outcome="failed"}[10m]))
           / sum without (outcome) (rate(sandkeeper_agent_image_pulls_total[10m])) > 0.5
+          and sum without (outcome) (increase(sandkeeper_agent_image_pulls_total{outcome="failed"}[10m])) > 3
         for: 15m
         labels: {severity: warning}
         annotations:
@@ -278,9 +297,11 @@ groups:
           runbook: docs/operate/runbooks.md#sandkeepertemplatebackingoff
 
       - alert: SandkeeperWarmPoolMisses
+        # A create from a template without a pool also counts as a miss.
         expr: |
           sum by (cluster) (rate(sandkeeper_claims_total{result="miss"}[10m]))
           / sum by (cluster) (rate(sandkeeper_claims_total{result=~"hit|miss"}[10m])) > 0.2
+          and max by (cluster) (sandkeeper_warm_instances_target and on (job, instance) sandkeeper_raft_has_leader == 1) > 0
         for: 15m
         labels: {severity: info}
         annotations:
@@ -368,6 +389,16 @@ groups:
 
   - name: sandkeeper-backups
     rules:
+      - alert: SandkeeperBackupsOff
+        # Only the leader takes backups, and a node's own schedule replaces the cluster's.
+        expr: |
+          max by (cluster) (sandkeeper_backup_interval_seconds and on (job, instance) sandkeeper_raft_is_leader == 1) == 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: Scheduled backups are off.
+          runbook: docs/operate/runbooks.md#sandkeeperbackupsoff
+
       - alert: SandkeeperBackupStale
         expr: |
           time() - max by (cluster) (sandkeeper_backup_last_success_timestamp_seconds)
@@ -387,6 +418,17 @@ groups:
 
   - name: sandkeeper-processes
     rules:
+      - alert: SandkeeperMachineClockWrong
+        # A sample has the time at which its scrape began. The process reads its clock at some point during the scrape.
+        expr: |
+          abs(sandkeeper_wall_clock_seconds - timestamp(sandkeeper_wall_clock_seconds) - scrape_duration_seconds / 2)
+          > 1 + scrape_duration_seconds / 2
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: The clock of {{ $labels.instance }} differs from that of Prometheus by more than a second.
+          runbook: docs/operate/runbooks.md#sandkeepermachineclockwrong
+
       - alert: SandkeeperLogLinesDropped
         expr: increase(sandkeeper_dropped_log_lines_total[15m]) > 0
         labels: {severity: warning}
