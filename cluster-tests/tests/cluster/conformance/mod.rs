@@ -46,6 +46,13 @@ fn gvisor_conforms() {
     alone(async move || conforms(&mut with_own_store(flags).await, Runtime::Gvisor).await);
 }
 
+#[test]
+#[ignore = "needs root, loop devices, nft, iproute2, crun, runsc and busybox"]
+fn gvisor_conforms_in_a_user_namespace() {
+    let flags = ["--runtime=oci", "--runtime-class=gvisor=runsc", "--userns"];
+    alone(async move || conforms(&mut with_own_store(flags).await, Runtime::Gvisor).await);
+}
+
 /// A cluster whose agent has these flags, and the image in its own store.
 async fn with_own_store(flags: impl IntoIterator<Item: Into<String>>) -> Cluster {
     let mut cluster = Cluster::prepare(options(1)).await;

@@ -124,9 +124,14 @@ fn run(
     if joins && container.nesting.is_none() {
         join_groups(&spec.groups, Group::join)?;
     }
+    let bundle = if container.program.flavor == Flavor::Runsc && container.root != 0 {
+        super::public_bundle::create(dir).map_err(StageError::of("cannot prepare the mounts for gVisor"))?
+    } else {
+        dir.path()
+    };
     let mut command = command(dir, spec, container);
     command.arg("--log").arg(dir.path().join(LOG));
-    command.args(["run", "--detach", "--bundle"]).arg(dir.path()).arg("--pid-file").arg(dir.path().join(PID));
+    command.args(["run", "--detach", "--bundle"]).arg(bundle).arg("--pid-file").arg(dir.path().join(PID));
     // A user other than root may have only 200 keys. The seccomp profile blocks all access to keyrings, and gVisor has none.
     let has_key_quota = container.overlay.rootless || container.root != 0 || container.nesting.is_some();
     command.args((has_key_quota && container.program.flavor != Flavor::Runsc).then_some("--no-new-keyring"));
@@ -212,7 +217,7 @@ fn enter_mounts(dir: &SandboxDir, namespace: &Path) -> io::Result<()> {
 fn hide_network_settings(scratch: &Path) -> io::Result<()> {
     // A user namespace may mount procfs only if it has an instance without hidden parts.
     let whole = scratch.join("proc");
-    fs::create_dir(&whole)?;
+    fs::create_dir_all(&whole)?;
     mount(Some("proc"), &whole, Some("proc"), MsFlags::empty(), None::<&str>)?;
     mount_read_only("tmpfs", Path::new("/proc/sys/net/core"))
 }

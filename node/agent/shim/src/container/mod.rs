@@ -9,6 +9,7 @@
 mod host_mounts;
 mod launcher;
 mod probe;
+mod public_bundle;
 pub mod restore;
 pub(super) mod step;
 

@@ -209,6 +209,11 @@ impl Containers {
         let (program, is_shifted) = (class_of(sandbox, &self.programs)?.clone(), ids == IdMap::Shifted);
         let groups = self.shims.hierarchy.container_groups(sandbox, self.config.processes);
         let runc_group = self.own_group.as_ref().filter(|_| program.flavor == Flavor::Runc);
+        // gVisor has a sysfs of its own.
+        let binds_sysfs = is_shifted
+            && network.namespace.is_some()
+            && !sandbox.nesting()
+            && program.flavor != Flavor::Runsc;
         let mut container = ContainerSpec {
             other_groups: runc_group.map(|own| cgroup::in_every_hierarchy(&own.join(id))).unwrap_or_default(),
             program,
@@ -219,8 +224,7 @@ impl Containers {
             },
             layers_lock: layers.lock_path.clone(),
             disk: inputs.disk.as_ref().map(|disk| disk.dir().to_owned()),
-            sysfs: (is_shifted && network.namespace.is_some() && !sandbox.nesting())
-                .then(|| work.join("sys")),
+            sysfs: binds_sysfs.then(|| work.join("sys")),
             rootfs: match (is_shifted, sandbox.nesting()) {
                 (true, _) => PUBLIC_ROOTFS.into(),
                 // It must not hide the sources of other mounts.
