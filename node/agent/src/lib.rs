@@ -35,6 +35,6 @@ pub mod internal {
     pub use sandkeeper_agent_base::apparmor;
     pub use sandkeeper_agent_base::host_dirs::unavailable as unavailable_host_dir;
     pub use sandkeeper_agent_base::ledger::Ledger;
-    pub use sandkeeper_agent_core::control_nodes::known_servers;
+    pub use sandkeeper_agent_core::control_nodes::{known_servers, learned_servers};
     pub use sandkeeper_agent_runtimes::runtime::native::self_test;
 }

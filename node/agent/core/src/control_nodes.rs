@@ -54,10 +54,15 @@ impl ControlNodes {
     }
 }
 
+/// The members' addresses, as an agent has last learned them. Blocks.
+pub fn learned_servers(config: &AgentConfig) -> Vec<String> {
+    let saved = std::fs::read_to_string(config.data_dir.join(REMEMBERED)).unwrap_or_default();
+    Directory::remembered(&saved, &config.servers).unwrap_or_default()
+}
+
 /// The addresses that an agent has learned, and then those of its settings. Blocks.
 pub fn known_servers(config: &AgentConfig) -> Vec<String> {
-    let saved = std::fs::read_to_string(config.data_dir.join(REMEMBERED)).unwrap_or_default();
-    let mut servers = Directory::remembered(&saved, &config.servers).unwrap_or_default();
+    let mut servers = learned_servers(config);
     servers.retain(|server| !config.servers.contains(server));
     servers.extend(config.servers.iter().cloned());
     servers

@@ -27,8 +27,13 @@ pub async fn run(earlier: Option<Choices>, facts: &Facts) -> Result<(), CliError
     credentials::share_signing_key()?;
     let admin = cluster::admin(choices.servers())?;
     let members = cluster::members(&admin, None).await?;
-    if choices.misses_a_majority_of(&members) {
-        choices.members = members;
+    let needs_restart = choices.misses_a_majority_of(&members);
+    choices.members = members;
+    // Commands report an address that does not respond, so theirs follow every change.
+    if let Ok(api_key) = fs::read_to_string(Path::new(ADMIN).join(API_KEY)) {
+        install::file(&File::new(CLIENT_ENV, &report::client_env(&choices, api_key.trim()), None, &read)?)?;
+    }
+    if needs_restart {
         write_addresses(&choices, facts).await?;
     }
     harden::adopt(&choices, &admin).await
@@ -37,7 +42,7 @@ pub async fn run(earlier: Option<Choices>, facts: &Facts) -> Result<(), CliError
 /// Does the timer's work at once, if this is a control node that setup has set up and the caller is root.
 pub async fn refresh_now() -> Result<()> {
     let has_timer =
-        systemd::is_running() && systemd::run("systemctl", &["is-active", REFRESH_TIMER]).await.is_ok();
+        systemd::is_running() && systemd::run("systemctl", &["is-enabled", REFRESH_TIMER]).await.is_ok();
     if !has_timer || !nix::unistd::geteuid().is_root() {
         return Ok(());
     }
@@ -48,9 +53,6 @@ pub async fn refresh_now() -> Result<()> {
 async fn write_addresses(choices: &Choices, facts: &Facts) -> Result<()> {
     let plan = Plan::new(choices, Some(choices), facts, &read)?;
     let servers = choices.servers().join(",");
-    if let Ok(api_key) = fs::read_to_string(Path::new(ADMIN).join(API_KEY)) {
-        install::file(&File::new(CLIENT_ENV, &report::client_env(choices, api_key.trim()), None, &read)?)?;
-    }
     for file in &plan.files {
         let Some(service) = file.reader.filter(|service| service.settings == file.path) else { continue };
         if file.action == Action::KeepEdited {

@@ -9,6 +9,7 @@ use sandkeeper_client::{ClientError, Code, v1};
 use sandkeeper_pki::files::{CA, CERTIFICATE, KEY};
 use sandkeeper_setup::layout::ADMIN;
 
+use super::connections::former_member;
 use super::finding::{Finding, QUORUM, Status, reason};
 use super::probe::Prober;
 use super::services::Installation;
@@ -126,7 +127,15 @@ fn nodes(health: &Health, now: i64) -> Vec<Finding> {
             format!("the cluster has a leader; {} of {all} responded", responses.len()),
         ));
     }
-    findings.extend(health.problems.iter().chain(&security::warnings(&health.nodes, now)).map(of_problem));
+    for problem in &health.problems {
+        let is_member = health.nodes.iter().any(|node| node.name == problem.node);
+        if health.has_quorum && problem.kind == Kind::Unreachable && !is_member {
+            findings.push(former_member(&problem.node));
+        } else {
+            findings.push(of_problem(problem));
+        }
+    }
+    findings.extend(security::warnings(&health.nodes, now).iter().map(of_problem));
     findings.extend(status::delay_warning(&health.nodes).as_ref().map(of_problem));
     let leader = responses.iter().find(|node| node.state == "leader");
     if leader

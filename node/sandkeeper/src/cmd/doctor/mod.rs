@@ -3,6 +3,7 @@
 
 mod bundle;
 mod cluster;
+mod connections;
 mod container;
 mod finding;
 mod host;
@@ -22,6 +23,7 @@ use sandkeeper_setup::self_test::Download;
 
 use self::bundle::Bundle;
 use self::cluster::Checked;
+use self::connections::Connections;
 use self::finding::Report;
 use self::probe::Prober;
 use self::services::Installation;
@@ -79,14 +81,14 @@ pub async fn run(args: DoctorArgs, globals: Globals) -> Result<(), CliError> {
     let installation = Installation::find(args.config_dir, prober).await?;
     let of_host = async {
         if args.scope == Some(Scope::Cluster) {
-            return Vec::new();
+            return (Vec::new(), Connections::default(), Vec::new());
         }
         let is_client = args.scope.is_none() && !globals.servers.is_empty();
-        let (services, host) = tokio::join!(
+        tokio::join!(
             installation.check(prober),
+            Connections::probe(&installation, prober),
             host::check(&installation, is_client, args.download, prober)
-        );
-        [services, host].concat()
+        )
     };
     let of_cluster = async {
         match args.scope {
@@ -94,11 +96,12 @@ pub async fn run(args: DoctorArgs, globals: Globals) -> Result<(), CliError> {
             scope => Box::pin(cluster::check(globals.clone(), &installation, scope.is_some(), prober)).await,
         }
     };
-    let (host, cluster) =
+    let ((services, connections, host), cluster) =
         output::with_progress("Checking", async { tokio::join!(of_host, of_cluster) }).await;
     blocking(probe::kill_hung_programs).await;
     let cluster = cluster?;
-    let report = Report::new([host, cluster.findings].concat());
+    let connections = connections.judge(&cluster.facts.nodes);
+    let report = Report::new([services, connections, host, cluster.findings].concat());
     if let Some(bundle) = bundle {
         let collected = bundle.write(&report, &cluster.facts, &installation, prober);
         output::with_progress("Collecting", Box::pin(collected)).await?;

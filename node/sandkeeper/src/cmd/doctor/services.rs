@@ -1,14 +1,13 @@
-//! The services that are installed on this machine: their units, settings, certificates and connections.
+//! The services that are installed on this machine: their units, settings and certificates.
 
-use std::collections::BTreeSet;
 use std::fs;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
-use futures::future::join_all;
 use nix::unistd::geteuid;
 use sandkeeper_agent::AgentConfig;
+use sandkeeper_agent::internal::learned_servers;
 use sandkeeper_cli_base::error::CliError;
 use sandkeeper_cli_base::human;
 use sandkeeper_daemons::settings::arguments;
@@ -50,6 +49,8 @@ pub struct Service {
     pub listeners: Vec<SocketAddr>,
     /// The API addresses of the control nodes that it uses, or its own.
     pub servers: Vec<String>,
+    /// The members' API addresses, as an agent has learned them.
+    pub learned: Vec<String>,
     pub uses_tls: bool,
     pub agent: Option<AgentConfig>,
     certificate: Option<PathBuf>,
@@ -151,20 +152,6 @@ impl Installation {
             };
             findings.push(certificate(&name, prober.run(read).await, SystemTime::now()));
         }
-        let servers: BTreeSet<_> = self.services.iter().flat_map(|service| &service.servers).collect();
-        let results = join_all(servers.iter().map(|server| prober.connect(server))).await;
-        let knows_others = self.agent().is_some_and(|agent| agent.remember_servers);
-        let status =
-            if knows_others || results.iter().any(Result::is_ok) { Status::Warning } else { Status::Error };
-        findings.extend(servers.iter().zip(results).map(|(server, result)| match result {
-            Ok(()) => Finding::ok("connection", format!("{server} accepts connections")),
-            Err(error) => Finding::new(
-                "connection",
-                status,
-                format!("cannot connect to the control node at {server}: {error}"),
-                "Check the address, and run `sudo sandkeeper doctor` on that machine.",
-            ),
-        }));
         findings
     }
 }
@@ -191,6 +178,7 @@ impl Service {
                     data_dir: Some(config.data_dir),
                     listeners: vec![config.listen_api, config.listen_peer],
                     servers: vec![config.advertise_api],
+                    learned: Vec::new(),
                     uses_tls: config.tls_dir.is_some(),
                     agent: None,
                     lacks_store: config.volume_store.is_none(),
@@ -204,6 +192,7 @@ impl Service {
                     data_dir: Some(config.data_dir.clone()),
                     listeners: Vec::new(),
                     servers: config.servers.clone(),
+                    learned: learned_servers(&config),
                     uses_tls: config.tls.dir.is_some(),
                     certificate: config.tls.dir.as_ref().map(|dir| dir.join(CERTIFICATE)),
                     agent: Some(config),

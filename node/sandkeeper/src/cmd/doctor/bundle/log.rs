@@ -118,7 +118,7 @@ impl Event {
     fn into_safe_line(self) -> String {
         let Self { time, level, source, mut message, fields } = self;
         let is_about_cluster = CLUSTER_SOURCES.iter().any(|start| source.starts_with(start));
-        if !is_about_cluster && let Some(end) = message.find([':', '"', '`']) {
+        if !is_about_cluster && let Some(end) = message.find([':', ';', '"', '`']) {
             // A cause or a quotation follows.
             message.replace_range(end.., " …");
         }
