@@ -584,12 +584,8 @@ tests:
     input_series:
       - series: sandkeeper_claims_total{instance="node-1", result="hit"}
         values: 0+10x10 110+10x25
-      - series: sandkeeper_claims_total{instance="node-1", result="miss"}
+      - series: sandkeeper_warm_pool_misses_total{instance="node-1"}
         values: 0+1x10 40+30x25
-      - series: sandkeeper_warm_instances_target{instance="node-1"}
-        values: 2x36
-      - series: sandkeeper_raft_has_leader{instance="node-1"}
-        values: 1x36
     alert_rule_test:
       - {alertname: SandkeeperWarmPoolMisses, eval_time: 25m, exp_alerts: []}
       - alertname: SandkeeperWarmPoolMisses
@@ -597,7 +593,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: info}
             exp_annotations:
-              summary: More than 20% of the creates from templates find no warm instance.
+              summary: More than 20% of the creates from templates with a pool find no warm instance.
               runbook: docs/operate/runbooks.md#sandkeeperwarmpoolmisses
 
   - name: SandkeeperVolumeTransfersFailing
@@ -1035,6 +1031,8 @@ tests:
         values: 1x60
       - series: sandkeeper_claims_total{instance="node-1", job="sandkeeper-server", result="miss"}
         values: 0+10x60
-      - series: sandkeeper_warm_instances_target{instance="node-1", job="sandkeeper-server"}
+      - series: sandkeeper_claims_total{instance="node-1", job="sandkeeper-server", result="hit"}
+        values: 0+1x60
+      - series: sandkeeper_warm_pool_misses_total{instance="node-1", job="sandkeeper-server"}
         values: 0x60
     promql_expr_test: *nothing_fired

@@ -297,15 +297,14 @@ groups:
           runbook: docs/operate/runbooks.md#sandkeepertemplatebackingoff
 
       - alert: SandkeeperWarmPoolMisses
-        # A create from a template without a pool also counts as a miss.
+        # More than one miss for every four hits.
         expr: |
-          sum by (cluster) (rate(sandkeeper_claims_total{result="miss"}[10m]))
-          / sum by (cluster) (rate(sandkeeper_claims_total{result=~"hit|miss"}[10m])) > 0.2
-          and max by (cluster) (sandkeeper_warm_instances_target and on (job, instance) sandkeeper_raft_has_leader == 1) > 0
+          4 * sum by (cluster) (rate(sandkeeper_warm_pool_misses_total[10m]))
+          > sum by (cluster) (rate(sandkeeper_claims_total{result="hit"}[10m]))
         for: 15m
         labels: {severity: info}
         annotations:
-          summary: More than 20% of the creates from templates find no warm instance.
+          summary: More than 20% of the creates from templates with a pool find no warm instance.
           runbook: docs/operate/runbooks.md#sandkeeperwarmpoolmisses
 
   - name: sandkeeper-volumes

@@ -9,8 +9,9 @@ use serde::{Deserialize, Serialize};
 use super::State;
 use super::counts::Counts;
 use crate::encoding::{digest_of, tags};
-use crate::ids::{Digest, Label, Revision, Timestamp};
+use crate::ids::{Digest, Label, Revision, SandboxName, Timestamp};
 use crate::spec::named_template::{Backoff, Blocked, TemplateName, TemplateSpec, WarmRange};
+use crate::spec::shared_spec::TemplateOrigin;
 
 /// The length of the windows in which claims are counted, in nanoseconds.
 const DEMAND_WINDOW: i64 = 30_000_000_000;
@@ -99,6 +100,11 @@ impl NamedTemplate {
 }
 
 impl State {
+    /// Whether the template from which this sandbox was created keeps warm instances.
+    pub fn origin_has_pool(&self, origin: &TemplateOrigin, sandbox: &SandboxName) -> bool {
+        self.templates.pooled.contains(&origin.template_name(sandbox))
+    }
+
     /// A template by its name.
     pub fn template(&self, name: &TemplateName) -> Option<&NamedTemplate> {
         self.templates.records.get(name).map(Arc::as_ref)

@@ -6,7 +6,7 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use prometheus_client::registry::Registry;
-use sandkeeper_statemachine::{EventKind, State, TemplateStart, Timestamp};
+use sandkeeper_statemachine::{Event, EventKind, State, TemplateStart, Timestamp};
 
 use super::labels::{Number, Numbers, OneLabel, set};
 
@@ -16,6 +16,7 @@ const CUSTOMIZED: OneLabel = OneLabel { name: "result", value: "customized" };
 
 pub struct TemplateMetrics {
     claims: Family<OneLabel, Counter>,
+    pool_misses: Counter,
     claim_seconds: Family<OneLabel, Histogram>,
     // These are computed at each scrape.
     templates: Number,
@@ -35,6 +36,7 @@ impl Default for TemplateMetrics {
         let buckets: fn() -> Histogram = || Histogram::new(exponential_buckets(0.0005, 2.0, 20));
         Self {
             claims,
+            pool_misses: Counter::default(),
             claim_seconds: Family::new_with_constructor(buckets),
             templates: Number::default(),
             backing_off: Number::default(),
@@ -47,6 +49,8 @@ impl Default for TemplateMetrics {
 impl TemplateMetrics {
     pub(super) fn register(&self, to: &mut Registry) {
         to.register("claims", "Creates from a template, by result", self.claims.clone());
+        let help = "Creates from a template with a pool that found no warm instance";
+        to.register("warm_pool_misses", help, self.pool_misses.clone());
         let help = "Time from the arrival of a create from a template until its sandbox runs";
         to.register("claim_seconds", help, self.claim_seconds.clone());
         to.register("templates", "Templates in the state", self.templates.clone());
@@ -64,14 +68,22 @@ impl TemplateMetrics {
     }
 
     /// Counts an applied event.
-    pub fn count(&self, event: &EventKind) {
-        let (EventKind::SandboxCreated(created) | EventKind::SandboxClaimed(created)) = event else { return };
-        let result = match created.spec.template.origin.as_ref().map(|origin| origin.start) {
-            Some(TemplateStart::Claimed) => HIT,
-            Some(TemplateStart::Missed) => MISS,
-            Some(TemplateStart::Customized) => CUSTOMIZED,
+    pub fn count(&self, event: &Event, state: &State) {
+        let (EventKind::SandboxCreated(created) | EventKind::SandboxClaimed(created)) = &event.kind else {
+            return;
+        };
+        let Some(origin) = &created.spec.template.origin else { return };
+        let result = match origin.start {
+            TemplateStart::Claimed => HIT,
+            TemplateStart::Missed => MISS,
+            TemplateStart::Customized => CUSTOMIZED,
             _ => return,
         };
+        if let (TemplateStart::Missed, Some((_, name))) = (origin.start, &event.header.subject.sandbox)
+            && state.origin_has_pool(origin, name)
+        {
+            self.pool_misses.inc();
+        }
         self.claims.get_or_create(&result).inc();
     }
 

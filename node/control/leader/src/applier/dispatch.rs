@@ -84,6 +84,7 @@ pub async fn run(history: History, replica: Replica, wakes: Wakes, stop: Cancell
             Ok(entries) => {
                 let own_term = wakes.leads.borrow().map(|leadership| leadership.term);
                 let leads = own_term.is_some() || planted(Bug::ApplierOnFollower);
+                let state = replica.state();
                 for applied in &entries {
                     let events = &applied.entry.events;
                     if own_term == Some(applied.entry.decided_term) {
@@ -104,7 +105,7 @@ pub async fn run(history: History, replica: Replica, wakes: Wakes, stop: Cancell
                     }
                     for event in events {
                         recent.note(event, applied.entry.time);
-                        wakes.metrics.templates.count(&event.kind);
+                        wakes.metrics.templates.count(event, &state);
                         wakes.metrics.volumes.count(&event.kind);
                         if let (Some(volume), EventKind::Volume(_)) =
                             (&event.header.subject.volume, &event.kind)
