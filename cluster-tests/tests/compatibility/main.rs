@@ -13,6 +13,7 @@ mod day_two;
 mod fixture;
 mod history;
 mod interfaces;
+mod lifetime;
 mod load;
 mod node_data;
 mod release;
