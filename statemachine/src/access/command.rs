@@ -194,7 +194,7 @@ fn is_long_lived(spec: &TokenSpec, ttl: Option<i64>) -> bool {
 }
 
 impl AccessEvent {
-    /// Whether it takes access away, which the restore of an earlier backup would give back.
+    /// Whether it takes access away or protects the cluster, which the restore of an earlier backup would undo.
     pub(crate) fn is_revocation(&self) -> bool {
         matches!(
             self,
@@ -203,6 +203,9 @@ impl AccessEvent {
                 | Self::CertificatesRevoked { .. }
                 | Self::Secured { .. }
                 | Self::Ssh(SshEvent::KeyRemoved { .. })
+                | Self::Egress(EgressEvent::SecretDeleted { .. } | EgressEvent::AuthorityRotated(_))
+                | Self::Reencrypted(_)
+                | Self::ProtectionChanged(_)
         )
     }
 

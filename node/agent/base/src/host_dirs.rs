@@ -111,8 +111,9 @@ pub struct Offer {
 
 /// Why an offer's directory cannot be reached now, such as a share that is not mounted. Blocks.
 pub fn unavailable(dir: &HostDir) -> Option<String> {
-    // A relative path is a mistake in the settings, which `check` refuses.
-    let error = dir.path.metadata().err().filter(|_| dir.path.is_absolute())?;
+    // A relative path or a mistyped option is a mistake in the settings, which `check` refuses.
+    let is_mistake = dir.path.is_relative() || dir.path.to_string_lossy().contains(':');
+    let error = dir.path.metadata().err().filter(|_| !is_mistake)?;
     Some(format!(
         "the host directory {} is not offered, because {} is unavailable: {error}; restore it or correct the offer \
          ({}), and restart the agent",
@@ -273,7 +274,8 @@ mod tests {
         let offers = checked(&["gone=$/missing", "b=$/b"]).unwrap();
         assert_eq!(offers.iter().map(|offer| &offer.dir.name).collect::<Vec<_>>(), ["b"]);
         for (texts, why) in [
-            (&["a=relative"][..], "absolute"),
+            (&["a=$/a:writable"][..], HostDir::SYNTAX),
+            (&["a=relative"], "absolute"),
             (&["a=$/agent"], "agent's own files"),
             (&["a=$/agent/data/work"], "agent's own files"),
             (&["a=$/a", "a=$/b"], "already offered"),

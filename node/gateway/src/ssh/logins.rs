@@ -119,7 +119,7 @@ impl Logins {
             (_, Some(_)) => Registration::Denied,
             (Registration::Known(key), None) if key.unverified => {
                 // SSH cannot tell the client why a key is refused.
-                tracing::info!(key = %key.id, "ignored an unverified SSH key; it logs in as ns+{}", key.namespace);
+                tracing::info!(key = %key.id, "ignored an unverified SSH key: it logs in as ns+{}", key.namespace);
                 self.unknown()
             }
             (registration, None) => registration,

@@ -13,8 +13,9 @@ use anyhow::{Context as _, Result, anyhow, ensure};
 use aws_lc_rs::hmac;
 use sandkeeper_agent::SYSTEM_BUNDLES;
 use sandkeeper_cli_base::error::CliError;
-use sandkeeper_cli_base::output::note;
+use sandkeeper_cli_base::output::{note, warning};
 use sandkeeper_client::{Client, Code, v1, versions};
+use sandkeeper_control::internal::backup_contents::examine_restored;
 use sandkeeper_enrolment::{Enrolment, EnrolmentError, TokenSource};
 use sandkeeper_pki::{
     Authority, CertificateInfo, Identity, KeyRequest, Kind, Profile, certificates_from_pem, files,
@@ -29,7 +30,7 @@ use crate::ca_directory::CaDirectory;
 use crate::choices::{Choices, Role};
 use crate::facts::{Facts, has_certificate};
 use crate::kept_token::{kept_token, new_token, working_token};
-use crate::layout::{ADMIN, AGENT_TLS, API_KEY, CONFIG, GATEWAY, NODE_TLS, PKI, Service};
+use crate::layout::{ADMIN, AGENT_TLS, API_KEY, CONFIG, GATEWAY, NODE_DATA, NODE_TLS, PKI, Service};
 use crate::{cluster, install, systemd};
 
 const JOIN_TIMEOUT: Duration = Duration::from_secs(30);
@@ -149,7 +150,18 @@ fn issue_first_node(choices: &Choices, facts: &Facts) -> Result<()> {
         note(format!("Creating the CA in {PKI}"));
         create_whole(pki, |dir| CaDirectory::create(dir, "sandkeeper").map(drop))?;
     }
-    install_node(&NodeKeys::issue(&CaDirectory::open(pki)?, choices)?)
+    let ca = CaDirectory::open(pki)?;
+    let keys = NodeKeys::issue(&ca, choices)?;
+    let restored = if facts.restored.is_some() { examine_restored(Path::new(NODE_DATA))? } else { None };
+    if let Some((_, contents)) = restored {
+        files::write(keys.path(), files::SECRETS_KEY, &ca.secrets_keys_for(&contents)?)?;
+    } else if facts.has_node_data && !Path::new(NODE_TLS).join(files::SECRETS_KEY).exists() {
+        warning(&format!(
+            "if you have rotated the key for secrets, copy {NODE_TLS}/secrets.key from another control node; \
+             `sandkeeper secret key list` shows whether one is missing"
+        ));
+    }
+    install_node(&keys)
 }
 
 /// A control node's new TLS directory, in a temporary place.

@@ -206,6 +206,7 @@ fn the_state_knows_its_latest_revocation() {
     for command in [
         AccessCommand::RevokeToken(label("ops")),
         AccessCommand::RevokeCertificates { identity: "agent/x".into() },
+        AccessCommand::Protect(ProtectionChange::Hardened(true)),
     ] {
         world.must(access(command));
         assert_eq!(world.state.last_revocation(), world.state.revision());

@@ -20,8 +20,9 @@ use super::status::{Answer, Problem, fault, rejected};
 
 /// The part of a deadline that is kept for ending a rollout, if that is less than half of it.
 const END_OF_ROLLOUT: Duration = Duration::from_secs(3);
-/// A caller with a deadline up to this wants the outdated instances gone, such as to withdraw a secret.
-const WITHDRAWING_DEADLINE: Duration = Duration::from_secs(30);
+/// A caller with a deadline up to this wants the outdated instances gone, such as to withdraw a secret. It is below every
+/// default deadline.
+const WITHDRAWING_DEADLINE: Duration = Duration::from_secs(8);
 
 impl Api {
     /// Submits a command, and waits until no create can claim an instance that it has outdated. Shortly before the
@@ -40,10 +41,11 @@ impl Api {
         };
         if let Ok(view) = self.unless_stopped(self.parts().raft.replica().wait_for(until, is_over)).await? {
             let now = view.state.template(&template.name).unwrap_or(&template);
-            return Ok(Outcome::Template {
-                pool: Box::new(view.state.pool_status(now, view.state.now(wall()))),
-                template,
-            });
+            // A rollout whose new instances fail is over too, but keeps the outdated ones.
+            if !(withdraws && view.state.has_only_outdated_instances(now)) {
+                let pool = Box::new(view.state.pool_status(now, view.state.now(wall())));
+                return Ok(Outcome::Template { pool, template });
+            }
         }
         let state = self.parts().raft.replica().state();
         if let Some(now) =

@@ -98,6 +98,11 @@ fn issue(args: IssueArgs, output: Output) -> Result<(), CliError> {
     let dir = ca.issue(&profile, args.out.as_deref())?;
     let next = match dir.join(CLIENT_ENV) {
         script if script.exists() => format!("To use the certificate, run: . {}", script.display()),
+        _ if dir.join(files::SECRETS_KEY).exists() => {
+            "Copy the directory to its machine, and pass it as --tls-dir. If you \
+            have rotated the key for secrets, take secrets.key from a running control node instead."
+                .to_owned()
+        }
         _ => "Copy the directory to its machine, and pass it as --tls-dir.".to_owned(),
     };
     report(output, &args.dir, ("Created", &[dir]), &next)
