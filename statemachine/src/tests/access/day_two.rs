@@ -225,7 +225,10 @@ fn the_protection_needs_version_19_and_keeps_its_bytes() {
         encoding::encode_into(&AccessEvent::ProtectionChanged(change.clone()), &mut bytes);
     }
     encoding::encode_into(&changes.iter().fold(Protection::default(), Protection::after), &mut bytes);
-    assert_eq!(hex(&bytes), "PLACEHOLDER");
+    assert_eq!(
+        hex(&bytes),
+        "0c00010c020141010161016b01016b0161067365616c65640c010142010101014201016b01016b0161067365616c6564"
+    );
 }
 
 #[test]

@@ -219,10 +219,20 @@ mod tests {
         assert_eq!(after(&world.state, i64::from(u16::MAX)), 0, "it is there");
         let mut alone = world.clone();
         alone.run(lose.clone(), Actor::Leader);
-        assert_eq!(after(&alone.state, 25), 0, "more are lost than are there");
+        assert_eq!(after(&alone.state, 25), 1, "no recovery is paused");
         let mut other = (*world.state.agent(&agent()).unwrap().spec).clone();
         other.agent_id = "other".parse().unwrap();
         world.run(Command::RegisterAgent(Box::new(other)), Actor::Agent("other".parse().unwrap()));
+        let mut together = world.clone();
+        together.run(Command::CordonAgent { agent: agent(), reason: "repair".into() }, Actor::Leader);
+        together.create_strong("web");
+        together.run(Command::UncordonAgent(agent()), Actor::Leader);
+        together.run(lose.clone(), Actor::Leader);
+        together.run(
+            Command::LoseAgent { agent: "other".parse().unwrap(), incarnation: incarnation() },
+            Actor::Leader,
+        );
+        assert_eq!(after(&together.state, 25), 0, "the recovery of the other's sandbox is paused");
         let mut holds = world.clone();
         holds.create_strong("web");
         for (world, forgotten) in [(&mut world, 1), (&mut holds, 0)] {
