@@ -13,11 +13,15 @@ if mode == "write":
 for index, gateway in enumerate(gateways):
     following = gateways[(index + 1) % len(gateways)]
     with Sandbox.create(
-        volume_mounts={"/data": "data"}, api_url=f"https://{gateway}", sandbox_url=f"https://{following}"
+        volume_mounts={"/data": "data"},
+        api_url=f"https://{gateway}",
+        sandbox_url=f"https://{following}",
     ) as sandbox:
         if mode == "write":
             sandbox.files.write("/data/note", note, user="root")
         assert sandbox.files.read("/data/note", user="root") == note
-        host_user = sandbox.commands.run("read _ host _ </proc/self/uid_map; echo $host").stdout
+        host_user = sandbox.commands.run(
+            "read _ host _ </proc/self/uid_map; echo $host"
+        ).stdout
         assert int(host_user) > 0, "the sandbox has the host's root"
 print("the application works through", *gateways)
