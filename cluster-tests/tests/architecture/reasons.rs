@@ -45,6 +45,8 @@ const ALLOWED: &[&str] = &[
     // These avoid printing a text twice, and serve a user's search.
     "sandkeeper::cmd::events::text",
     "sandkeeper_gateway::e2b::api::logs",
+    // This cuts users' text out of a log.
+    "sandkeeper::cmd::doctor::bundle::log",
 ];
 
 fn is_text(expression: &Expr) -> bool {
