@@ -19,7 +19,7 @@ async fn closed_log() -> tempfile::TempDir {
 /// Works on a database of a closed log.
 fn with_sled<T>(dir: &Path, name: &str, work: impl FnOnce(&sled::Db) -> T) -> T {
     // sled's background threads keep the lock for a moment after the database is dropped.
-    if let Ok(data) = fs::File::open(dir.join(name).join("db")) {
+    if let Ok(data) = File::open(dir.join(name).join("db")) {
         data.lock().unwrap();
     }
     let config = sled::Config::new().path(dir.join(name)).segment_size(2 << 20).flush_every_ms(None);
