@@ -8,7 +8,8 @@
 files() {
     local namespace process flags=()
     namespace=$(inside "$1" 'readlink /proc/self/ns/pid')
-    process=$(lsns --noheadings --output PID "${namespace//[^0-9]/}" | sort -n | awk 'NR == 1 { print $1 }')
+    # lsns fails if any process of the host ends while it reads /proc.
+    process=$({ find /proc/[0-9]*/ns/pid -lname "*\[${namespace//[^0-9]/}\]" 2>/dev/null || :; } | cut -d/ -f3 | sort -n | sed -n 1p)
     [ "/proc/$process/ns/user" -ef /proc/self/ns/user ] || flags=(--user)
     nsenter --target "$process" "${flags[@]}" --wd="/proc/$process/root" /usr/bin/python3 -I - "${@:2}" <"${0%/*}/files.py"
 }
