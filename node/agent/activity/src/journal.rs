@@ -135,10 +135,12 @@ impl Journal {
     /// Returns its entries and `more` by their start, and whether it was rotated. Blocks.
     pub(super) fn read(&self, more: Vec<v1::ActivityEntry>) -> io::Result<(Vec<v1::ActivityEntry>, bool)> {
         let read = |path: &PathBuf| files::read_if_there(path).map_err(|fault| fault.source);
-        let (newer, older) = (read(&self.0)?, read(&logs::older(&self.0))?);
+        let newer = read(&self.0)?;
+        let older = read(&logs::older(&self.0))?;
         let lines = older.iter().chain(&newer).flat_map(|text| text.split(|byte| *byte == b'\n'));
         let stored = lines.filter_map(|line| v1::ActivityEntry::decode(&*STANDARD.decode(line).ok()?).ok());
-        let (mut entries, mut processes) = (HashMap::<String, v1::ActivityEntry>::new(), HashMap::new());
+        let mut entries = HashMap::<String, v1::ActivityEntry>::new();
+        let mut processes = HashMap::new();
         let mut last_end = 0;
         let mut last_kill = 0;
         // The shim of an earlier release writes its entries regardless.
@@ -161,11 +163,14 @@ impl Journal {
             {
                 // A caller that has attached later has seen the exit, or the supervisor has listed it.
                 let v1::ActivityEntry { status, duration, exit_code, .. } = entry;
-                (started.status, started.duration, started.exit_code) = (status, duration, exit_code);
+                started.status = status;
+                started.duration = duration;
+                started.exit_code = exit_code;
                 started.output_truncated |= entry.size_bytes > started.size_bytes;
                 // Release 0.3.0 has recorded the output too.
                 if !entry.output.is_empty() {
-                    (started.output, started.output_truncated) = (entry.output, entry.output_truncated);
+                    started.output = entry.output;
+                    started.output_truncated = entry.output_truncated;
                 }
                 started.size_bytes = started.size_bytes.max(entry.size_bytes);
                 started.error = entry.error;
@@ -195,8 +200,9 @@ mod tests {
     #[test]
     fn the_end_of_a_generation_interrupts_what_was_running() {
         let dir = tempfile::tempdir().unwrap();
-        let (journal, kind, status) =
-            (Journal(dir.path().join("a")), ActivityKind::Command.into(), ActivityStatus::Running.into());
+        let journal = Journal(dir.path().join("a"));
+        let kind = ActivityKind::Command.into();
+        let status = ActivityStatus::Running.into();
         let entry = |start_time: i64| v1::ActivityEntry {
             id: start_time.to_string(),
             kind,
@@ -246,8 +252,9 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let journal = Journal(dir.path().join("a"));
         for start_time in 0..40 {
-            let (id, output, kind) =
-                (start_time.to_string(), "x".repeat(60_000), ActivityKind::Command.into());
+            let id = start_time.to_string();
+            let output = "x".repeat(60_000);
+            let kind = ActivityKind::Command.into();
             journal
                 .append(&v1::ActivityEntry { id, kind, start_time, output, ..Default::default() })
                 .unwrap();

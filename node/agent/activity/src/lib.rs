@@ -256,8 +256,8 @@ impl Activity {
     pub async fn log(&self, sandbox_id: &str, wanted: Wanted) -> io::Result<Vec<u8>> {
         let path = self.path(sandbox_id, "log");
         blocking(move || {
-            let (mut reader, mut log) =
-                (Reader::open(&path, None, wanted)?.ok_or(io::ErrorKind::NotFound)?, Vec::new());
+            let mut reader = Reader::open(&path, None, wanted)?.ok_or(io::ErrorKind::NotFound)?;
+            let mut log = Vec::new();
             while let part @ [_, ..] = &reader.read()?[..] {
                 log.extend_from_slice(part);
             }
@@ -305,12 +305,13 @@ impl Activity {
                 && let Ok(found) = entry.metadata()
             {
                 let (changed, size, paths) = gone.entry(id.to_owned()).or_default();
-                (*changed, *size) =
-                    (found.modified().ok().max(*changed), *size + found.len().next_multiple_of(UNIT_BYTES));
+                *changed = found.modified().ok().max(*changed);
+                *size = *size + found.len().next_multiple_of(UNIT_BYTES);
                 paths.push(entry.path());
             }
         }
-        let (mut gone, mut used) = (gone.into_values().collect::<Vec<_>>(), 0);
+        let mut gone = gone.into_values().collect::<Vec<_>>();
+        let mut used = 0;
         gone.sort_unstable();
         for (changed, size, paths) in gone.into_iter().rev() {
             used += size;
