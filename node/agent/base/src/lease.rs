@@ -107,7 +107,8 @@ impl LeaseFlusher {
     pub fn open(data_dir: &Path, boot_id: &str) -> Result<Self, FileFault> {
         let path = data_dir.join("lease.json");
         let known = read(&path, boot_id).map_err(FileFault::of("read", &path))?;
-        let (heard, written) = (watch::channel(known.clone()).0, watch::channel(known).0);
+        let heard = watch::channel(known.clone()).0;
+        let written = watch::channel(known).0;
         Ok(Self { path, boot_id: boot_id.to_owned(), heard, written })
     }
 
@@ -155,7 +156,8 @@ impl LeaseFlusher {
             if newest == *self.written.borrow() {
                 continue;
             }
-            let (flusher, content) = (Arc::clone(&self), newest.clone());
+            let flusher = Arc::clone(&self);
+            let content = newest.clone();
             match try_blocking(move || flusher.write(content)).await {
                 Ok(Ok(())) => {
                     self.written.send_replace(newest);

@@ -274,7 +274,11 @@ fn register_snapshots(to: &mut Registry, sources: &[Arc<Source>]) {
 }
 
 fn register_volumes(to: &mut Registry, sources: &[Arc<Source>]) {
-    let (mut copies, mut mounted, mut bytes, mut transfers, mut failing) = (0, 0, 0, 0, 0);
+    let mut copies = 0;
+    let mut mounted = 0;
+    let mut bytes = 0;
+    let mut transfers = 0;
+    let mut failing = 0;
     for (inventory, status) in sources.iter().filter_map(|source| source.volumes.as_ref()) {
         for copy in &inventory.borrow().copies {
             copies += 1;

@@ -38,7 +38,8 @@ pub struct Overlay {
 impl Overlay {
     /// Mounts it without devices. This changes the working directory, so the calling thread must have its own.
     pub fn mount(&self, target: &Path) -> io::Result<()> {
-        let (upper, work) = (File::open(&self.upper)?, File::open(&self.work)?);
+        let upper = File::open(&self.upper)?;
+        let work = File::open(&self.work)?;
         // An index or metadata-only copies would tie the writable layer to this host's copy of the image.
         let options = format!(
             ",upperdir={},workdir={},index=off,metacopy=off{}{}{}{}{}",

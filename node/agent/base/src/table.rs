@@ -274,7 +274,8 @@ impl Sandbox {
             | Phase::Stopping { ended: false, next: None, .. } => self.order.spec.needs(),
             Phase::Stopping { ended: true, next: Some(next), .. } => next.spec.needs(),
             Phase::Stopping { ended: false, next: Some(next), .. } => {
-                let (old, new) = (self.order.spec.needs(), next.spec.needs());
+                let old = self.order.spec.needs();
+                let new = next.spec.needs();
                 Capacity {
                     slots: 1,
                     cpu_millis: old.cpu_millis.max(new.cpu_millis),

@@ -125,7 +125,8 @@ impl IdMap {
             let directory = Rc::new(File::open(path)?);
             for entry in fs::read_dir(format!("/proc/self/fd/{}", directory.as_raw_fd()))? {
                 let entry = entry?;
-                let (path, found) = (entry.path(), entry.metadata()?);
+                let path = entry.path();
+                let found = entry.metadata()?;
                 self.convert_file(&path, &found)?;
                 if found.is_dir() {
                     directories.push((Some(Rc::clone(&directory)), path));
@@ -164,7 +165,8 @@ mod tests {
     #[ignore = "needs root"]
     fn a_tree_is_converted_both_ways_with_its_privileges_and_without_following_links() {
         let dir = tempfile::tempdir().unwrap();
-        let (top, outside) = (dir.path().join("top"), dir.path().join("outside"));
+        let top = dir.path().join("top");
+        let outside = dir.path().join("outside");
         let program = top.join("bin/program");
         fs::create_dir_all(top.join("bin")).unwrap();
         fs::create_dir(&outside).unwrap();

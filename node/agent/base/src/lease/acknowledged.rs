@@ -157,8 +157,11 @@ mod tests {
             length in 5u64..86_400,
             since in 0u64..400_000,
         ) {
-            let (mut kept, mut all) = (Acknowledged::default(), Vec::new());
-            let (mut newest, mut known, mut joined) = (BootTime(0), BootTime(0), false);
+            let mut kept = Acknowledged::default();
+            let mut all = Vec::new();
+            let mut newest = BootTime(0);
+            let mut known = BootTime(0);
+            let mut joined = false;
             for (pause, delay) in steps {
                 let sent = BootTime(newest.0 + pause * SECOND / 10);
                 known = BootTime(known.0.max(sent.0 + delay * SECOND / 10));
@@ -169,13 +172,15 @@ mod tests {
             }
             prop_assert!(kept.gaps.len() <= MAX_GAPS);
             prop_assert!(kept.gaps.windows(2).all(|pair| pair[0].nanos > pair[1].nanos && pair[0].until <= pair[1].until));
-            let (terms, since) = (terms(length), at(since));
+            let terms = terms(length);
+            let since = at(since);
             let is_broken = |(from, until): &&(BootTime, BootTime)| *until > since && terms.deadline(*from) <= *until;
             let first = all.iter().find(is_broken).map_or(newest, |(from, _)| *from);
             let found = kept.end_of(terms, since);
             let last_known = all.last().unwrap().1;
             // Only expiry matters. Either of two breaks may be returned.
-            let (over, should) = (found <= last_known, terms.deadline(first) <= last_known);
+            let over = found <= last_known;
+            let should = terms.deadline(first) <= last_known;
             prop_assert!(over || !should, "{kept:?} {all:?}");
             prop_assert!(over == should || joined, "{kept:?} {all:?}");
         }

@@ -49,7 +49,8 @@ impl Clock {
     pub fn look(&self, log: &Path) -> io::Result<u64> {
         let mut known = self.known();
         let metadata = std::fs::metadata(log)?;
-        let (now, size) = (millis(SystemTime::now()), metadata.size());
+        let now = millis(SystemTime::now());
+        let size = metadata.size();
         let before = match known.get(log) {
             Some(seen) => Some(Entry { millis: seen.millis, offset: seen.size }),
             None => first(log, &metadata)?,
@@ -58,7 +59,8 @@ impl Clock {
             append(&times(log), entry)?;
         }
         let seen = known.entry(log.to_owned()).or_default();
-        (seen.millis, seen.size) = (now, size);
+        seen.millis = now;
+        seen.size = size;
         Ok(size)
     }
 

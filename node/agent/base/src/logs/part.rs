@@ -79,7 +79,8 @@ impl Part {
     /// Whether a whole file between this one and `next` was rotated away. The rotation that deletes a file, and so
     /// sets its change time, comes after the last write to its direct successor.
     pub(super) fn is_cut_off_from(&self, next: &Self) -> io::Result<bool> {
-        let (this, next) = (self.file.metadata()?, next.file.metadata()?);
+        let this = self.file.metadata()?;
+        let next = next.file.metadata()?;
         Ok(this.nlink() == 0 && (next.mtime(), next.mtime_nsec()) > (this.ctime(), this.ctime_nsec()))
     }
 }

@@ -97,7 +97,8 @@ impl Reader {
 
     fn resume(&mut self, position: Position) -> io::Result<()> {
         let Position { next, checksum, in_line, end } = position;
-        (self.in_line, self.end) = (in_line, end);
+        self.in_line = in_line;
+        self.end = end;
         let index = |place: Place| self.parts.iter().position(|part| part.id == place.file);
         if let Some(end) = end.filter(|end| index(*end).is_none()) {
             // Only output from after the end is left.
@@ -118,7 +119,8 @@ impl Reader {
 
     /// The position after the bytes that were read so far.
     pub fn position(&self) -> io::Result<Position> {
-        let (part, offset) = (&self.parts[0], self.offset);
+        let part = &self.parts[0];
+        let offset = self.offset;
         let next = Place { file: part.id, offset };
         Ok(Position { next, checksum: part.checksum(offset)?, in_line: self.in_line, end: self.end })
     }
@@ -152,7 +154,8 @@ impl Reader {
             // Check after the read, because bytes that were trimmed meanwhile read as zeros.
             let begin = part.begin()?;
             if begin > self.offset {
-                (self.offset, self.gap) = (begin, true);
+                self.offset = begin;
+                self.gap = true;
                 continue;
             }
             if read > 0 {
@@ -165,7 +168,8 @@ impl Reader {
             if self.parts[0].size()? < self.offset {
                 // The old timestamps do not apply to the new contents.
                 self.parts[0].times = None;
-                (self.offset, self.in_line) = (0, false);
+                self.offset = 0;
+                self.in_line = false;
                 continue;
             }
             if is_newest && !self.find_newer()? {
@@ -198,10 +202,12 @@ impl Reader {
 
     /// The part and offset at which the last `lines` lines begin. A trailing newline does not begin a new line.
     fn start_of_tail(&self, lines: u32) -> io::Result<(usize, u64)> {
-        let (mut found, mut is_end) = (0, true);
+        let mut found = 0;
+        let mut is_end = true;
         let mut chunk = vec![0; CHUNK];
         for (index, part) in self.parts.iter().enumerate().rev() {
-            let (first, mut end) = (part.begin()?, part.size()?);
+            let first = part.begin()?;
+            let mut end = part.size()?;
             while end > first {
                 let begin = end.saturating_sub(CHUNK as u64).max(first);
                 let bytes = &mut chunk[..(end - begin) as usize];

@@ -38,11 +38,14 @@ impl Tail {
         margin: u64,
         edit: impl FnOnce(&mut [u8]),
     ) -> io::Result<()> {
-        let (mut data, mut entries, mut is_cut) = (Vec::new(), Vec::<Entry>::new(), false);
+        let mut data = Vec::new();
+        let mut entries = Vec::<Entry>::new();
+        let mut is_cut = false;
         for (file, stamps) in self.0 {
             let found = file.metadata()?;
             let length = found.len().min(bytes + margin - data.len() as u64);
-            let (start, mut part) = (found.len() - length, vec![0; length as usize]);
+            let start = found.len() - length;
+            let mut part = vec![0; length as usize];
             file.read_exact_at(&mut part, start)?;
             is_cut |= start > 0;
             let mut own = stamps.map(|stamps| stamps.starting_at(start)).transpose()?.unwrap_or_default();
@@ -51,7 +54,8 @@ impl Tail {
             }
             own.retain(|entry| entry.offset < length);
             own.extend(entries.into_iter().map(|entry| Entry { offset: entry.offset + length, ..entry }));
-            (data, entries) = ([part, data].concat(), own);
+            data = [part, data].concat();
+            entries = own;
         }
         edit(&mut data);
         let excess = (data.len() as u64).saturating_sub(bytes);
@@ -88,7 +92,8 @@ mod tests {
     #[test]
     fn the_end_spans_a_rotation_and_keeps_its_times() {
         let dir = tempfile::tempdir().unwrap();
-        let (log, target) = (dir.path().join("a.log"), dir.path().join("b.log"));
+        let log = dir.path().join("a.log");
+        let target = dir.path().join("b.log");
         let lines = |entries: &[(u64, u64)]| -> String {
             entries.iter().map(|&(millis, offset)| Entry { millis, offset }.line()).collect()
         };

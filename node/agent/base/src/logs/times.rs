@@ -93,7 +93,8 @@ impl Times {
 
     /// The offset of the first output written at `millis` or later. `None`: there is none.
     pub(crate) fn since(&self, millis: u64) -> io::Result<Option<u64>> {
-        let (mut low, count) = (0, self.count()?);
+        let mut low = 0;
+        let count = self.count()?;
         let mut high = count;
         while low < high {
             let middle = low + (high - low) / 2;
