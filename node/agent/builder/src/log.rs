@@ -56,10 +56,12 @@ impl Log {
     /// Makes an empty log continue the one in a file, which is created if necessary. Each new entry is written there
     /// before it can be read, so the offsets of readers stay valid across restarts. This blocks, and so do later entries.
     pub fn continue_in(&self, path: &Path) -> io::Result<()> {
-        let (mut file, mut bytes) =
-            (File::options().read(true).append(true).create(true).open(path)?, Vec::new());
+        let mut file = File::options().read(true).append(true).create(true).open(path)?;
+        let mut bytes = Vec::new();
         file.read_to_end(&mut bytes)?;
-        let (mut state, mut rest, mut intact) = (State::default(), &bytes[..], 0);
+        let mut state = State::default();
+        let mut rest = &bytes[..];
+        let mut intact = 0;
         while let Ok(entry) = BuildLogEntry::decode_length_delimited(&mut rest) {
             state.is_truncated |= state.bytes > MAX_OUTPUT_BYTES && entry.kind() == BuildLogKind::Warning;
             state.add(entry);
@@ -78,7 +80,8 @@ impl Log {
 
     /// Returns up to 512 KiB of entries. It waits for one as long as the task asks, but at most 30 seconds.
     pub async fn read(&self, task: &BuildLogTask) -> BuildLog {
-        let (offset, mut changes) = (task.offset as usize, self.state.subscribe());
+        let offset = task.offset as usize;
+        let mut changes = self.state.subscribe();
         let ready = changes.wait_for(|state| state.is_closed || state.log.entries.len() > offset);
         drop(tokio::time::timeout(Duration::from_millis(task.wait_millis).min(MAX_WAIT), ready).await);
         let mut bytes = 0;
@@ -123,7 +126,8 @@ impl Log {
 
     /// Masks the first `count` bytes, and the rest of a secret that starts in them. Also returns how many it has read.
     fn mask(&self, bytes: &[u8], count: usize) -> (String, usize) {
-        let (mut masked, mut read) = (Vec::new(), 0);
+        let mut masked = Vec::new();
+        let mut read = 0;
         let secrets = self.secrets.get().into_iter().flat_map(|secrets| secrets.find_iter(bytes));
         for secret in secrets.take_while(|secret| secret.start() < count) {
             masked.extend_from_slice(&bytes[read..secret.start()]);
@@ -239,10 +243,12 @@ mod tests {
 
     #[test]
     fn secrets_are_masked_across_writes_and_split_lines() {
-        let (log, mut secrets) = (Log::default(), BuildSecrets::default());
+        let log = Log::default();
+        let mut secrets = BuildSecrets::default();
         secrets.files.insert("key".into(), b"{\r\nfirst-line\nsecond-line\n".to_vec());
         log.hide(&secrets).unwrap();
-        let (mut output, padding) = (Output::new(&log, 1), "x".repeat(MAX_LINE_BYTES - 3));
+        let mut output = Output::new(&log, 1);
+        let padding = "x".repeat(MAX_LINE_BYTES - 3);
         for part in ["{ first", "-line\r\n\n", &padding, "second-line and the rest"] {
             output.write(part.as_bytes());
         }

@@ -147,7 +147,8 @@ impl Cache {
         // Layers contain setuid programs.
         DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
         let epoch = format!("{VERSION}/{}", fs::read_to_string("/proc/sys/kernel/random/boot_id")?.trim());
-        let (dir, mut index) = (dir.canonicalize()?, Index::default());
+        let dir = dir.canonicalize()?;
+        let mut index = Index::default();
         for child in fs::read_dir(&dir)? {
             let dir = child?.path();
             let record =

@@ -89,7 +89,8 @@ mod tests {
             cache.lend("key", is_shared, &|kept| kept.map_or_else(|| cache.scratch(), Ok)).unwrap()
         };
         assert!(cache.lend("key", false, &|_| Err(io::Error::other("full"))).is_err());
-        let (first, second) = (lend(true).unwrap(), lend(true).unwrap());
+        let first = lend(true).unwrap();
+        let second = lend(true).unwrap();
         let path = first.path.clone();
         drop(first);
         cache.shrink(0).unwrap();

@@ -20,7 +20,8 @@ pub fn digest_of_archive(path: &Path) -> io::Result<Option<String>> {
 
 /// The first `max_bytes` of the last regular file of this name in such an archive. Blocks.
 pub fn read_from_archive(path: &Path, name: &str, max_bytes: u64) -> io::Result<Option<Vec<u8>>> {
-    let (mut archive, mut content) = (tar::Archive::new(decompress(path)?), None);
+    let mut archive = tar::Archive::new(decompress(path)?);
+    let mut content = None;
     for entry in archive.entries()? {
         let entry = entry?;
         if entry.header().entry_type().is_file()

@@ -35,7 +35,8 @@ pub fn pack_context_except(dir: &Path, ignored: &str, mut out: impl Write) -> io
 /// has only just changed, or its file system keeps no times. Blocks.
 pub fn context_fingerprint(dir: &Path, dockerfile: Option<&Path>) -> io::Result<Option<String>> {
     let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs().cast_signed();
-    let (mut hash, mut is_reliable) = (Digesting::new(io::sink()), true);
+    let mut hash = Digesting::new(io::sink());
+    let mut is_reliable = true;
     let mut add = |path: &Path, file: &fs::Metadata| {
         is_reliable &= (2..now - SETTLING_SECONDS).contains(&file.ctime());
         let times = (file.mtime(), file.mtime_nsec(), file.ctime(), file.ctime_nsec());
@@ -108,7 +109,8 @@ mod tests {
             fs::write(path, content).unwrap();
         }
         for (dockerfile, expected) in [("Dockerfile", "b/ b/c/ b/c/keep"), ("own", "a/ a/drop")] {
-            let (dockerfile, mut bytes) = (dir.path().join(dockerfile), Vec::new());
+            let dockerfile = dir.path().join(dockerfile);
+            let mut bytes = Vec::new();
             let blob = pack_context(dir.path(), Some(&dockerfile), &mut bytes).unwrap();
             assert_eq!(blob, pack_context(dir.path(), Some(&dockerfile), io::sink()).unwrap());
             assert_eq!(blob.size, bytes.len() as u64);

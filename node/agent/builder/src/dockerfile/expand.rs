@@ -33,7 +33,9 @@ impl Budget {
 
 /// Splits at white space outside quotes and `${...}`. The words keep their quotes and escapes.
 pub(crate) fn split_words(text: &str, escape: char) -> Vec<&str> {
-    let (mut closing, mut escaped, mut previous) = (None, false, ' ');
+    let mut closing = None;
+    let mut escaped = false;
+    let mut previous = ' ';
     let is_separator = |c: char| {
         let after_dollar = std::mem::replace(&mut previous, c) == '$';
         match closing {
@@ -96,7 +98,8 @@ impl Expander<'_> {
 
     /// Reads up to the end, or up to one of `stops` outside quotes.
     fn until(&self, input: &mut Input<'_>, stops: &[char], mode: Mode) -> Result<String> {
-        let (mut out, mut quote) = (String::new(), None);
+        let mut out = String::new();
+        let mut quote = None;
         while let Some(c) = input.next_if(|c| quote.is_some() || !stops.contains(c)) {
             match (quote, c) {
                 (Some(open), _) if open == c => quote = None,
@@ -167,7 +170,8 @@ impl Expander<'_> {
         }
         self.budget.spend((value.len() + 1).saturating_mul(pattern.len() + with.len()))?;
         let any = if operator == '#' && !doubled { ".*?" } else { ".*" };
-        let (mut input, mut pattern) = (pattern.chars(), String::new());
+        let mut input = pattern.chars();
+        let mut pattern = String::new();
         while let Some(c) = input.next() {
             match c {
                 '*' => pattern += any,

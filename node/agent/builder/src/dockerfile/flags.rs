@@ -62,7 +62,9 @@ pub(crate) fn parse_boolean(name: &str, value: &str) -> Result<bool> {
 
 /// The first word, and the text after it.
 fn unquote_word(text: &str, escape: char) -> (String, &str) {
-    let (mut input, mut word, mut quote) = (text.chars(), String::new(), None);
+    let mut input = text.chars();
+    let mut word = String::new();
+    let mut quote = None;
     while let Some(c) = input.next() {
         match quote {
             _ if c == escape => word.extend(input.next()),

@@ -56,7 +56,8 @@ impl Dockerfile {
         }
         let text = normalize_text(text);
         let escape = escape_character(&text)?;
-        let (mut lines, mut statements) = (text.lines().zip(1..), Vec::new());
+        let mut lines = text.lines().zip(1..);
+        let mut statements = Vec::new();
         while let Some((first, line)) = lines.find(|(text, _)| has_content(text)) {
             if statements.len() == MAX_INSTRUCTIONS {
                 bail!("the Dockerfile has more than {MAX_INSTRUCTIONS} instructions; combine some");
@@ -116,7 +117,8 @@ impl Statement {
         rest: &mut impl Iterator<Item = &'a str>,
         escape: char,
     ) -> Result<Self> {
-        let (mut text, mut part) = (String::new(), first);
+        let mut text = String::new();
+        let mut part = first;
         while let Some(start) = part.trim_end().strip_suffix(escape).filter(|start| !start.ends_with(escape))
         {
             text.push_str(start);
@@ -179,7 +181,9 @@ impl Statement {
 
 /// The heredocs that an instruction opens, without their bodies.
 fn find_heredocs(text: &str) -> Vec<Heredoc> {
-    let (mut words, mut found, mut in_arithmetic) = (split_words(text, '\\').into_iter(), Vec::new(), false);
+    let mut words = split_words(text, '\\').into_iter();
+    let mut found = Vec::new();
+    let mut in_arithmetic = false;
     while let Some(word) = words.next() {
         let marker = word.trim_start_matches(|c: char| c.is_ascii_digit()).strip_prefix("<<");
         if let Some(marker) = marker.filter(|marker| !in_arithmetic && !marker.contains('<')) {
@@ -192,7 +196,8 @@ fn find_heredocs(text: &str) -> Vec<Heredoc> {
                 written => written,
             };
             let name = written.replace(['"', '\'', '\\'], "");
-            let (quoted, strip_tabs) = (written.contains(['"', '\'']), marker.starts_with('-'));
+            let quoted = written.contains(['"', '\'']);
+            let strip_tabs = marker.starts_with('-');
             found.push(Heredoc { name, body: String::new(), quoted, strip_tabs, written: String::new() });
         }
         in_arithmetic =

@@ -24,7 +24,8 @@ pub(super) fn acquire<'a>(
     inputs: &Inputs<'a>,
     is_forced: bool,
 ) -> io::Result<BTreeMap<String, Loan<'a>>> {
-    let (host, mut wanted) = (inputs.workspace.host, BTreeMap::new());
+    let host = inputs.workspace.host;
+    let mut wanted = BTreeMap::new();
     for mount in &run.mounts {
         let MountKind::Cache(cache) = &mount.kind else { continue };
         // Another command could replace a mount point in the directory with a link.
@@ -60,7 +61,8 @@ fn wait_for<'a>(
         (None, Some(from)) => inputs.copy_of(from, &cache.source),
         (None, None) => workspace.new_directory(cache.access),
     };
-    let (mut instance, mut has_waited) = (0_u32, false);
+    let mut instance = 0_u32;
+    let mut has_waited = false;
     loop {
         workspace.host.check(0)?;
         if let Some(loan) =

@@ -52,7 +52,8 @@ pub(super) fn execute(
     downloads: &mut Downloads,
 ) -> Result<()> {
     let workspace = inputs.workspace;
-    let (mut root, warn) = (workspace.mount(layer)?, |text: &str| workspace.warn(line, text));
+    let mut root = workspace.mount(layer)?;
+    let warn = |text: &str| workspace.warn(line, text);
     let owner = copy.chown.as_deref().map(|owner| root.owner(owner, &warn)).transpose()?;
     let is_unmapped = |id| id != 0 && workspace.host.host_id(id) == workspace.host.host_id(0);
     if owner.is_some_and(|(uid, gid)| is_unmapped(uid) || is_unmapped(gid)) {
@@ -67,8 +68,8 @@ pub(super) fn execute(
     for source in &copy.sources {
         match source {
             Source::Files { path, include, unpack } => {
-                let (view, full) =
-                    (inputs.open(&copy.from)?, Path::new(path).join(include.as_deref().unwrap_or_default()));
+                let view = inputs.open(&copy.from)?;
+                let full = Path::new(path).join(include.as_deref().unwrap_or_default());
                 if include.is_some()
                     && !Pattern::has_wildcards(&full.to_string_lossy())
                     && view.tree.find_entry(&full)?.is_none()
@@ -227,11 +228,12 @@ impl Target<'_> {
 
     /// Merges the contents of a directory into the destination.
     fn add_directory(&self, source: &Path, filter: &Filter, options: PackOptions<'_>) -> io::Result<()> {
-        let (destination, check) =
-            (self.root.resolve(Path::new(&self.copy.destination))?, || self.root.check());
+        let destination = self.root.resolve(Path::new(&self.copy.destination))?;
+        let check = || self.root.check();
         self.create_directories(&destination)?;
         // The directories that stay are found first, because the destination must not be read while it changes.
-        let (mut kept, mut new) = (HashSet::new(), None::<PathBuf>);
+        let mut kept = HashSet::new();
+        let mut new = None::<PathBuf>;
         filter.walk(source, &check, &mut |path, node| {
             if new.as_ref().is_some_and(|directory| path.starts_with(directory)) {
                 return Ok(());
@@ -261,8 +263,8 @@ impl Target<'_> {
 
     /// `--chmod` and `--exclude` do not apply to the files of an archive.
     fn add_archive(&self, archive: &Path) -> io::Result<()> {
-        let (workspace, destination) =
-            (self.workspace, self.root.resolve(Path::new(&self.copy.destination))?);
+        let workspace = self.workspace;
+        let destination = self.root.resolve(Path::new(&self.copy.destination))?;
         workspace.create_directories(self.root, &destination, self.owner, None)?;
         let directory = self.root.host_path(&destination);
         workspace.extract(archive, &directory)?;

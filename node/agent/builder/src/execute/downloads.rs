@@ -30,7 +30,8 @@ impl Downloads {
     /// The content of a URL, and its digest.
     pub(super) fn file(&mut self, url: &str, workspace: Workspace<'_>) -> io::Result<&(Scratch, String)> {
         if !self.files.contains_key(url) {
-            let (scratch, mut hash) = (workspace.scratch()?, Digesting::new(io::sink()));
+            let scratch = workspace.scratch()?;
+            let mut hash = Digesting::new(io::sink());
             workspace.host.download(url, &scratch.blob())?;
             workspace.set_access(&scratch.blob(), Access::root(0o600))?;
             io::copy(&mut File::open(scratch.blob())?, &mut hash)?;
@@ -51,7 +52,8 @@ impl Downloads {
             let [object, commit] = text.lines().collect::<Vec<_>>()[..] else {
                 return Err(io::Error::other("Git did not report a commit"));
             };
-            let (object, commit) = (object.to_owned(), commit.to_owned());
+            let object = object.to_owned();
+            let commit = commit.to_owned();
             self.checkouts.insert(repository.clone(), Checkout { scratch, object, commit });
         }
         Ok(&self.checkouts[repository])

@@ -16,11 +16,13 @@ pub(super) fn convert(
     file: Option<&Path>,
     workspace: Workspace<'_>,
 ) -> io::Result<(Descriptor, Arc<Entry>)> {
-    let (Workspace { host, cache, .. }, key) = (workspace, workspace.key("gzip", &layer.digest)?);
+    let Workspace { host, cache, .. } = workspace;
+    let key = workspace.key("gzip", &layer.digest)?;
     let entry = if let Some(entry) = cache.get(&key) {
         entry
     } else {
-        let (fetched, converted) = (workspace.scratch()?, workspace.scratch()?);
+        let fetched = workspace.scratch()?;
+        let converted = workspace.scratch()?;
         if file.is_none() {
             host.fetch_blob(&layer.digest, &fetched.blob())?;
         }
@@ -30,6 +32,7 @@ pub(super) fn convert(
     let Value::Digest(digest) = entry.value() else {
         return Err(io::Error::other("the build cache has an invalid entry"));
     };
-    let (digest, size) = (digest.clone(), entry.blob().metadata()?.len());
+    let digest = digest.clone();
+    let size = entry.blob().metadata()?.len();
     Ok((Descriptor { media_type: GZIP_LAYER_TYPE.to_owned(), digest, size }, entry))
 }

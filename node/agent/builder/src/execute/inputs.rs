@@ -78,7 +78,8 @@ impl<'a> Inputs<'a> {
     }
 
     pub(super) fn context(&self, digest: &str) -> io::Result<Arc<Entry>> {
-        let (workspace, key) = (self.workspace, self.workspace.key("context", &digest)?);
+        let workspace = self.workspace;
+        let key = self.workspace.key("context", &digest)?;
         let entry = if let Some(entry) = workspace.cache.get(&key) {
             entry
         } else {
@@ -110,8 +111,11 @@ impl<'a> Inputs<'a> {
 
     /// Scratch space with a copy of a mount's source at [`Scratch::files`].
     pub(super) fn copy_of(&self, origin: &Origin, source: &str) -> io::Result<Scratch> {
-        let (workspace, view) = (self.workspace, self.open(origin)?);
-        let (node, scratch, name) = (view.mountable(source)?, workspace.scratch()?, Path::new("source"));
+        let workspace = self.workspace;
+        let view = self.open(origin)?;
+        let node = view.mountable(source)?;
+        let scratch = workspace.scratch()?;
+        let name = Path::new("source");
         fs::create_dir(scratch.work())?;
         workspace.transfer(&File::open(scratch.work())?, workspace.pack_options(), &|packer| {
             packer.add_tree(name, &node, &Filter::default())
@@ -139,8 +143,8 @@ impl<'a> Inputs<'a> {
             return Ok(digest.clone());
         }
         // Only the cache sees this digest, so it need not be the slower SHA-256. BLAKE3 is fastest on large writes.
-        let (view, mut hash) =
-            (self.open(origin)?, io::BufWriter::with_capacity(256 << 10, blake3::Hasher::new()));
+        let view = self.open(origin)?;
+        let mut hash = io::BufWriter::with_capacity(256 << 10, blake3::Hasher::new());
         let mut packer = Packer::new(&mut hash, PackOptions { omit_times: true, ..workspace.pack_options() });
         if let Some((include, exclude)) = patterns {
             let filter = Filter::of_copy(include, exclude)?;

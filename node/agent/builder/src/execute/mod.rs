@@ -37,8 +37,8 @@ const MAX_QUOTED_BYTES: usize = 200;
 /// the steps that [were done](Host::was_done) from the cache, even if its recipe turns the cache off.
 pub fn build(task: &BuildTask, namespace: &str, host: &dyn Host, cache: &Cache, log: &Log) -> BuildResult {
     let workspace = Workspace { host, cache, log, namespace };
-    let (recipe, secrets) =
-        (task.recipe.clone().unwrap_or_default(), task.secrets.clone().unwrap_or_default());
+    let recipe = task.recipe.clone().unwrap_or_default();
+    let secrets = task.secrets.clone().unwrap_or_default();
     let mut result = BuildResult::default();
     match (Builder { recipe: &recipe, secrets: &secrets, inputs: Inputs::new(workspace) }).build() {
         Ok(digest) => result.digest = digest,
@@ -118,7 +118,8 @@ impl Builder<'_> {
     }
 
     fn stage(&self, stage: &Stage, prefix: &str) -> Result<Snapshot> {
-        let (log, mut snapshot) = (self.inputs.workspace.log, self.inputs.snapshot(&stage.base)?);
+        let log = self.inputs.workspace.log;
+        let mut snapshot = self.inputs.snapshot(&stage.base)?;
         let mut uncached = self.recipe.options.iter().flat_map(|options| &options.no_cache_stages);
         let is_uncached = uncached.any(|name| name.eq_ignore_ascii_case(&stage.name));
         for (step, number) in stage.steps.iter().zip(1..) {
@@ -136,8 +137,8 @@ impl Builder<'_> {
 
     /// Returns the result of a step, from the cache if possible.
     fn step(&self, step: &Step, title: &str, parent: &Snapshot, is_uncached: bool) -> Result<Arc<Entry>> {
-        let (Workspace { host, cache, log, .. }, mut downloads) =
-            (self.inputs.workspace, Downloads::default());
+        let Workspace { host, cache, log, .. } = self.inputs.workspace;
+        let mut downloads = Downloads::default();
         host.check(0)?;
         let is_forced = is_uncached || (1..=step.line).contains(&self.recipe.no_cache_from_line);
         let key = self.key(step, parent, &mut downloads);
@@ -154,7 +155,8 @@ impl Builder<'_> {
             return Ok(result);
         }
         log.push(BuildLogKind::Step, step.line, title);
-        let (key, scratch) = (key?, self.execute(step, parent, &mut downloads, is_forced)?);
+        let key = key?;
+        let scratch = self.execute(step, parent, &mut downloads, is_forced)?;
         let layer = write_layer(&scratch.files(), &scratch.blob(), crate::files::PackHost::Build(host))
             .map_err(|error| because("cannot write the layer", &error))?;
         let result = cache.put(key, scratch, layer.map_or(Value::Nothing, Value::Layer), is_forced)?;
@@ -196,7 +198,8 @@ impl Builder<'_> {
         match &step.action {
             Action::Configure => {}
             Action::Workdir { path, user } => {
-                let (tree, path) = (workspace.mount(&root)?, Path::new(path));
+                let tree = workspace.mount(&root)?;
+                let path = Path::new(path);
                 if !tree.is_dir(path)? {
                     let owner =
                         (!user.is_empty()).then(|| tree.owner(user, &|text| workspace.warn(step.line, text)));

@@ -55,7 +55,8 @@ pub(super) fn execute(
     if exit_code.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::StorageFull) {
         setup.caches.values().for_each(Loan::discard);
     }
-    let (tail, exit_code) = (output.finish(), exit_code?);
+    let tail = output.finish();
+    let exit_code = exit_code?;
     if exit_code == 0 {
         return Ok(());
     }

@@ -32,7 +32,8 @@ impl Snapshot {
     pub(super) fn of_image(name: &str, image: BaseImage) -> io::Result<Self> {
         // The host finds unpacked layers by the digests in the configuration.
         let diff_ids = serde_json::from_slice::<Lineage>(&image.config)?.rootfs.diff_ids;
-        let (id, lower) = (digest_of(&diff_ids)?, image.lower.clone());
+        let id = digest_of(&diff_ids)?;
+        let lower = image.lower.clone();
         Ok(Self { lower, base: Some(Arc::new((name.to_owned(), image))), steps: Vec::new(), id })
     }
 
@@ -66,7 +67,8 @@ impl Snapshot {
         options: &BuildOptions,
         workspace: Workspace<'_>,
     ) -> io::Result<String> {
-        let (mut lineage, mut own) = (serde_json::from_slice::<Lineage>(self.base_config())?, Vec::new());
+        let mut lineage = serde_json::from_slice::<Lineage>(self.base_config())?;
+        let mut own = Vec::new();
         lineage.created = metadata.created.clone().or(lineage.created);
         for (instruction, result) in &self.steps {
             if let Value::Layer(layer) = result.value() {

@@ -106,8 +106,8 @@ impl<'a> Workspace<'a> {
             let directory = tree.host_path(&current);
             match fs::create_dir(&directory) {
                 Ok(()) => {
-                    let (inherited, (uid, gid)) =
-                        (fs::symlink_metadata(&directory)?.mode() & SETGID, owner.unwrap_or_default());
+                    let inherited = fs::symlink_metadata(&directory)?.mode() & SETGID;
+                    let (uid, gid) = owner.unwrap_or_default();
                     let gid = (owner.is_some() || inherited == 0).then(|| self.host.host_id(gid));
                     lchown(&directory, Some(self.host.host_id(uid)), gid)?;
                     fs::set_permissions(

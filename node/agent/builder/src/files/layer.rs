@@ -62,7 +62,9 @@ pub(crate) fn write_archive(
 
 /// Writes the layer in the file `from` to the new file `to`, with gzip. The same layer gives the same bytes.
 pub(crate) fn write_gzip(from: &Path, to: &Path, host: &dyn Host) -> io::Result<Descriptor> {
-    let (mut stream, size, mut bytes) = (decompress(from)?, from.metadata()?.len(), 0);
+    let mut stream = decompress(from)?;
+    let size = from.metadata()?.len();
+    let mut bytes = 0;
     let mut out = GzEncoder::new(Digesting::new(File::create_new(to)?), flate2::Compression::new(3));
     loop {
         host.check(STEP_BYTES)?;

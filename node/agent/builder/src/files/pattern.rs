@@ -30,7 +30,9 @@ impl Pattern {
             return Err(io::Error::other(format!("a pattern is longer than {MAX_BYTES} bytes")));
         }
         let literal = |c: char| regex::escape(&c.to_string());
-        let (mut input, mut regex, mut in_class) = (text.chars().peekable(), String::new(), false);
+        let mut input = text.chars().peekable();
+        let mut regex = String::new();
+        let mut in_class = false;
         while let Some(c) = input.next() {
             match c {
                 '\\' => regex += &literal(input.next().unwrap_or(c)),

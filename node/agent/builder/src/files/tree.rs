@@ -55,9 +55,11 @@ impl Tree<'_> {
     fn trace(&self, path: &Path) -> io::Result<(PathBuf, bool)> {
         check_length(path)?;
         let names = |path: &Path| path.iter().rev().map(OsStr::to_owned).collect::<Vec<_>>();
-        let (mut resolved, mut left, mut links) =
-            (PathBuf::new(), names(path.strip_prefix("/").unwrap_or(path)), 0);
-        let (mut visited, mut is_outside) = (0_usize, false);
+        let mut resolved = PathBuf::new();
+        let mut left = names(path.strip_prefix("/").unwrap_or(path));
+        let mut links = 0;
+        let mut visited = 0_usize;
+        let mut is_outside = false;
         while let Some(name) = left.pop() {
             visited += 1;
             if visited.is_multiple_of(STEP_NAMES) {
@@ -137,7 +139,8 @@ impl Tree<'_> {
         // From the first wildcard on, a link is followed only as the last name.
         let mut paths = vec![self.resolve(&names[..fixed].iter().collect::<PathBuf>())?];
         for name in &names[fixed..] {
-            let (pattern, mut budget) = (Pattern::name(name)?, MatchBudget::default());
+            let pattern = Pattern::name(name)?;
+            let mut budget = MatchBudget::default();
             for parent in std::mem::take(&mut paths) {
                 self.check()?;
                 let Some(directory) = self.node(&parent)?.filter(|node| node.metadata.is_dir()) else {
@@ -160,7 +163,8 @@ impl Tree<'_> {
                 })?;
             }
         }
-        let (mut matches, mut budget) = (Vec::new(), MatchBudget::default());
+        let mut matches = Vec::new();
+        let mut budget = MatchBudget::default();
         for path in paths {
             self.check()?;
             if let Some(node) = self.find(&path)? {
@@ -192,7 +196,8 @@ impl Tree<'_> {
                 })
             })
         };
-        let (uid, gid) = (id_or("/etc/passwd", user, 0)?, self.id("/etc/passwd", user, 3)?.unwrap_or(0));
+        let uid = id_or("/etc/passwd", user, 0)?;
+        let gid = self.id("/etc/passwd", user, 3)?.unwrap_or(0);
         Ok((uid, if user == text { gid } else { id_or("/etc/group", group, gid)? }))
     }
 

@@ -93,7 +93,8 @@ fn walk_with(
     visit: &mut dyn FnMut(&Path, &Node) -> io::Result<bool>,
 ) -> io::Result<()> {
     let list = |relative: &Path, listed| open(relative).and_then(|(path, _open)| list(&path, listed));
-    let (mut levels, mut parent) = (vec![list(Path::new(""), 0)?], PathBuf::new());
+    let mut levels = vec![list(Path::new(""), 0)?];
+    let mut parent = PathBuf::new();
     while let Some((names, listed)) = levels.last_mut() {
         let Some(name) = names.pop() else {
             levels.pop();
@@ -146,10 +147,12 @@ pub(crate) fn remove_tree(top: &Path) -> io::Result<()> {
     const MAX_DEPTH: usize = 12;
     let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
     let root = rustix::fs::open(top, flags, Mode::empty())?;
-    let (mut current, mut parents) = (Dir::read_from(&root)?, Vec::<(Dir, CString)>::new());
+    let mut current = Dir::read_from(&root)?;
+    let mut parents = Vec::<(Dir, CString)>::new();
     loop {
         if let Some(entry) = current.read().transpose()? {
-            let (directory, name) = (current.fd()?, entry.file_name());
+            let directory = current.fd()?;
+            let name = entry.file_name();
             if name == c"." || name == c".." {
                 continue;
             }
@@ -193,7 +196,8 @@ mod tests {
     #[test]
     fn a_live_walk_does_not_follow_a_link_that_replaces_a_file() {
         let root = tempfile::tempdir().unwrap();
-        let (top, outside) = (root.path().join("top"), root.path().join("outside"));
+        let top = root.path().join("top");
+        let outside = root.path().join("outside");
         for directory in [top.join("dir"), outside.clone()] {
             fs::create_dir_all(&directory).unwrap();
             fs::write(directory.join("file"), "").unwrap();

@@ -38,7 +38,8 @@ pub(super) fn parse(
     let (reference, directory) = fragment.split_once(':').unwrap_or((fragment, ""));
     let [mut reference, mut directory] =
         [reference, directory].map(|text| (!text.is_empty()).then(|| decode(text)));
-    let (mut submodules, mut by_commit) = (true, false);
+    let mut submodules = true;
+    let mut by_commit = false;
     for option in query.split_terminator('&') {
         let (name, value) = option.split_once('=').unwrap_or((option, ""));
         let value = decode(value);
@@ -72,7 +73,8 @@ pub(super) fn parse(
     if by_commit && !repository.names_commit() {
         bail!("fetch-by-commit needs a commit's full hash as the checksum");
     }
-    let (directory, keep_git_dir) = (directory.unwrap_or_default(), keep_git_dir.unwrap_or(false));
+    let directory = directory.unwrap_or_default();
+    let keep_git_dir = keep_git_dir.unwrap_or(false);
     Ok(Git { repository, directory, checksum, keep_git_dir })
 }
 

@@ -173,7 +173,8 @@ impl Planner<'_> {
             let tag = parts.tag.unwrap_or(image_name::DEFAULT_TAG);
             format!("{}/{}:{tag}@{}", parts.registry, parts.repository, parts.digest.unwrap_or_default())
         };
-        let (recipe, wanted) = (self.globals.recipe, full(name));
+        let recipe = self.globals.recipe;
+        let wanted = full(name);
         let find = |all: &BTreeMap<String, String>| {
             all.get(name).or_else(|| Some(all.iter().find(|(key, _)| full(key) == wanted)?.1)).cloned()
         };
@@ -207,15 +208,16 @@ impl Planner<'_> {
             bail!("more than {MAX_DEPTH} stages depend on each other in a chain");
         }
         self.entered.push(index);
-        let (from, line) = (&statements[0], statements[0].line);
+        let from = &statements[0];
+        let line = statements[0].line;
         // A context with the stage's name replaces the whole stage.
         let ((base, mut scope), own) = match self.named_context(&name).map_err(|error| error.at(line))? {
             Some(context) => (context, &statements[..0]),
             None => (self.base(index).map_err(|error| error.at(line))?, &statements[1..]),
         };
         let triggers = Statement::of_triggers(&std::mem::take(&mut scope.metadata.config.on_build), line)?;
-        let (globals, mut steps) =
-            (self.globals, vec![Step { line, text: from.text.clone(), action: Action::Configure }]);
+        let globals = self.globals;
+        let mut steps = vec![Step { line, text: from.text.clone(), action: Action::Configure }];
         if let Origin::Context(_) = base {
             let sources = vec![Source::Files { path: "/".to_owned(), include: None, unpack: false }];
             let copy = CopyFiles {
@@ -244,10 +246,12 @@ impl Planner<'_> {
 
     /// Evaluates a stage's `FROM`.
     fn base(&mut self, index: usize) -> Result<(Origin, Scope)> {
-        let (globals, definition) = (self.globals, &self.definitions[index]);
+        let globals = self.globals;
+        let definition = &self.definitions[index];
         let lookup = |name: &str| globals.args.get(name).cloned();
         let words = globals.expander(&lookup);
-        let (name, platform) = (words.word(&definition.base)?, words.word(&definition.platform)?);
+        let name = words.word(&definition.base)?;
+        let platform = words.word(&definition.platform)?;
         if self.images.is_some() && !is_native(&platform) {
             bail!(
                 "FROM --platform={platform} is not supported on this agent, which builds for linux/{}",

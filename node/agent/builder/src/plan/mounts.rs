@@ -113,7 +113,8 @@ pub(crate) fn check_target(target: &Path) -> Result<()> {
 
 /// Splits at commas outside double quotes. A comma in a variable separates options only if it is not part of a value.
 fn expand_fields(text: &str, words: &Expander<'_>) -> Result<Vec<String>> {
-    let (mut fields, mut is_quoted) = (Vec::new(), false);
+    let mut fields = Vec::new();
+    let mut is_quoted = false;
     let is_separator = |c: char| {
         is_quoted ^= c == '"';
         c == ',' && !is_quoted

@@ -30,7 +30,8 @@ impl<'a> Globals<'a> {
         head: &[Statement],
         target: &str,
     ) -> Result<Self> {
-        let (platform, mut scope) = (format!("linux/{}", architecture()), Scope::default());
+        let platform = format!("linux/{}", architecture());
+        let mut scope = Scope::default();
         let parts = [
             ("PLATFORM", &*platform),
             ("OS", "linux"),

@@ -19,7 +19,8 @@ const SIGNALS: &str = "ABRT ALRM BUS CHLD CLD CONT FPE HUP ILL INT IO IOT KILL P
 
 pub(super) fn apply(statement: &Statement, scope: &mut Scope, globals: &Globals<'_>) -> Result<()> {
     let lookup = |name: &str| scope.variable(name);
-    let (words, text) = (globals.expander(&lookup), statement.arguments.as_str());
+    let words = globals.expander(&lookup);
+    let text = statement.arguments.as_str();
     match &*statement.keyword {
         "ARG" => scope.declare(text, globals)?,
         "ENV" => {
@@ -90,8 +91,8 @@ fn expose(word: &str, config: &mut Config, budget: &Budget) -> Result<()> {
     let (ports, protocol) = word.split_once('/').unwrap_or((word, "tcp"));
     // Docker ignores a host port.
     let ports = ports.rsplit_once(':').map_or(ports, |(_, ports)| ports);
-    let ((first, last), protocol) =
-        (ports.split_once('-').unwrap_or((ports, ports)), protocol.to_lowercase());
+    let (first, last) = ports.split_once('-').unwrap_or((ports, ports));
+    let protocol = protocol.to_lowercase();
     match (first.parse::<u16>(), last.parse::<u16>(), &*protocol) {
         (Ok(first), Ok(last), "tcp" | "udp" | "sctp") if first <= last => {
             budget.spend((first..=last).len() * PORT_BYTES)?;

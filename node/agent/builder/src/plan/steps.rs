@@ -49,7 +49,8 @@ impl Evaluator<'_> {
     }
 
     fn run(&self, globals: &Globals<'_>, sources: Sources<'_>) -> Result<Run> {
-        let (config, mut mounts) = (&self.scope.metadata.config, Vec::new());
+        let config = &self.scope.metadata.config;
+        let mut mounts = Vec::new();
         for text in self.statement.flags.all("mount") {
             if mounts.len() == MAX_MOUNTS {
                 bail!("RUN has more than {MAX_MOUNTS} mounts");
@@ -152,8 +153,10 @@ impl Evaluator<'_> {
     }
 
     fn source(&self, source: String) -> Result<Source> {
-        let (flags, is_add) = (&self.statement.flags, self.statement.keyword == "ADD");
-        let (unpack, is_repository) = (flags.switch("unpack")?, git::is_repository(&source));
+        let flags = &self.statement.flags;
+        let is_add = self.statement.keyword == "ADD";
+        let unpack = flags.switch("unpack")?;
+        let is_repository = git::is_repository(&source);
         if !is_repository && !git::is_http(&source) {
             if flags.switch("parents")? != Some(true) {
                 return Ok(Source::Files { path: source, include: None, unpack: unpack.unwrap_or(is_add) });
