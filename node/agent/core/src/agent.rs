@@ -48,7 +48,8 @@ const SWEEP_INTERVAL: Duration = Duration::from_mins(1);
 const FINISH_DEADLINE: Duration = Duration::from_secs(5);
 
 pub async fn open_ledger(config: &AgentConfig) -> Result<Ledger, AgentError> {
-    let (data_dir, agent_id) = (config.data_dir.clone(), config.agent_id.clone());
+    let data_dir = config.data_dir.clone();
+    let agent_id = config.agent_id.clone();
     match try_blocking(move || Ledger::open(&data_dir, &agent_id)).await {
         Ok(result) => Ok(result?),
         Err(error) => std::panic::resume_unwind(error.into_panic()),
@@ -131,7 +132,8 @@ async fn run(
         let actions = plan(&executor.state, &Input::FoundFrozen { sandbox_id }, BootTime::now());
         executor.perform(actions).await?;
     }
-    let (mut session_manager, mut tasks) = (JoinSet::new(), JoinSet::new());
+    let mut session_manager = JoinSet::new();
+    let mut tasks = JoinSet::new();
     if config.on_pressure != OnPressure::Ignore {
         for gauge in Gauge::all(&*runtime) {
             let monitor = Monitor {
@@ -324,7 +326,8 @@ impl Loop {
                 Ok(())
             }
             Message::Evict { sandbox, reason, discards, done } => {
-                let (sandbox_id, generation) = (sandbox.sandbox_id.clone(), sandbox.generation);
+                let sandbox_id = sandbox.sandbox_id.clone();
+                let generation = sandbox.generation;
                 self.plan(Input::Evict { sandbox_id, generation, reason }, now).await?;
                 self.executor.evict(&sandbox, discards, done);
                 Ok(())

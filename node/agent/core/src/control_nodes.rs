@@ -39,7 +39,8 @@ impl ControlNodes {
             let enrolment = Enrolment::agent(dir, first_id(config), config.tls.join_token.clone());
             let loading = token.run_until_cancelled(enrolment.credentials(&config.servers));
             let Some(loaded) = loading.await.transpose()? else { return Ok(None) };
-            let (mut addresses, renewal) = (directory.subscribe(), Renewal::new(enrolment, loaded.clone()));
+            let mut addresses = directory.subscribe();
+            let renewal = Renewal::new(enrolment, loaded.clone());
             tasks.spawn(async move {
                 if addresses.wait_for(|known| !known.is_empty()).await.is_ok() {
                     renewal.run(move || addresses.borrow().iter().map(ToString::to_string).collect()).await;

@@ -137,13 +137,15 @@ pub(crate) struct Parts {
 
 impl Executor {
     pub(crate) fn new(parts: Parts) -> Self {
-        let (histories, tasks) = (Histories::default(), TaskTracker::new());
+        let histories = Histories::default();
+        let tasks = TaskTracker::new();
         for (_, sandbox) in parts.state.table.iter() {
             histories.observe(sandbox);
         }
         if parts.runtime.runs_workloads() {
-            let (histories, runtime, token) =
-                (histories.clone(), Arc::clone(&parts.runtime), parts.token.clone());
+            let histories = histories.clone();
+            let runtime = Arc::clone(&parts.runtime);
+            let token = parts.token.clone();
             tasks.spawn(async move { token.run_until_cancelled(histories.record(&*runtime)).await });
         }
         if let Some(activity) = parts.activity.clone() {
@@ -266,14 +268,16 @@ impl Executor {
             Action::GiveUp { sandbox_id } => self.runtime.give_up(&sandbox_id),
             Action::Probe { order, until } => self.probe(&order, until),
             Action::End { sandbox_id, grace } => {
-                let (runtime, grace) = (Arc::clone(&self.runtime), grace.unwrap_or(self.grace));
+                let runtime = Arc::clone(&self.runtime);
+                let grace = grace.unwrap_or(self.grace);
                 self.spawn(async move {
                     retry("stop a sandbox", &sandbox_id, || runtime.end(&sandbox_id, grace)).await;
                     None
                 });
             }
             Action::Remove { sandbox_id, grace, shut_down } => {
-                let (runtime, grace) = (Arc::clone(&self.runtime), grace.unwrap_or(self.grace));
+                let runtime = Arc::clone(&self.runtime);
+                let grace = grace.unwrap_or(self.grace);
                 let probed = self
                     .state
                     .table

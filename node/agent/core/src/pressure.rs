@@ -105,7 +105,8 @@ pub(crate) struct Monitor {
 impl Monitor {
     /// Never returns.
     pub(crate) async fn run(mut self) {
-        let (resource, mut backoff) = (self.gauge.resource, Backoff::new(PAUSE, LONGEST_RETRY));
+        let resource = self.gauge.resource;
+        let mut backoff = Backoff::new(PAUSE, LONGEST_RETRY);
         metrics::count_evictions(resource.name(), 0);
         while !self.gauge.locate(&*self.runtime).await {
             tracing::warn!(
@@ -308,12 +309,14 @@ impl Monitor {
 
     /// Ends a sandbox, and deletes its files if those are the cause.
     async fn evict(&self, sandbox: &Arc<SandboxSpec>, demand: Demand) {
-        let (resource, sandbox_id) = (self.gauge.resource, &sandbox.sandbox_id);
+        let resource = self.gauge.resource;
+        let sandbox_id = &sandbox.sandbox_id;
         let reason = resource.reason(demand);
         tracing::warn!(sandbox_id, has_exited = demand.has_exited, "{reason}");
         metrics::count_evictions(resource.name(), u64::from(!demand.has_exited));
         let step = || {
-            let (sandbox, reason) = (Arc::clone(sandbox), reason.clone());
+            let sandbox = Arc::clone(sandbox);
+            let reason = reason.clone();
             self.ask(move |done| Message::Evict {
                 sandbox,
                 reason,

@@ -110,7 +110,8 @@ impl StoreRelay {
     ) -> Result<T, Error> {
         let unavailable =
             |reason: &str| Error::Unavailable { store: store_url.to_owned(), reason: reason.to_owned() };
-        let (mut failed, mut reasons) = (None, BTreeSet::new());
+        let mut failed = None;
+        let mut reasons = BTreeSet::new();
         // With a single node, the second attempt replaces a broken connection.
         for _ in 0..self.cluster.node_count().max(2) {
             let Connection { turn, client, unreachable, .. } =
@@ -121,7 +122,8 @@ impl StoreRelay {
                 Some(Err(_)) => Status::deadline_exceeded(format!("no response within {deadline:?}")),
                 None => Status::unavailable("the node is unreachable"),
             };
-            let (info, message) = (status.get_details_error_info(), status.message().to_owned());
+            let info = status.get_details_error_info();
+            let message = status.message().to_owned();
             // A node's own errors have details.
             if status.code() == Code::Unavailable && info.is_none() {
                 unreachable.cancel();
@@ -201,7 +203,8 @@ impl Relay for StoreRelay {
         range: Range<u64>,
         buffer: &'a mut Vec<u8>,
     ) -> BoxFuture<'a, Result<(), Error>> {
-        let (offset, length) = (range.start, range.end - range.start);
+        let offset = range.start;
+        let length = range.end - range.start;
         let request =
             v1::ReadObjectRequest { scope: Some(self.wire(scope)), name: name.to_owned(), offset, length };
         async move {

@@ -54,7 +54,8 @@ impl VolumeSync {
         self.is_incremental = plan.changed.is_some();
         self.owes_complete |= !self.is_incremental;
         self.manager.apply(cluster_id, plan);
-        (self.source, self.is_due) = (Some(source), true);
+        self.source = Some(source);
+        self.is_due = true;
     }
 
     /// Waits for a change that has to be reported. Cancel-safe.

@@ -21,7 +21,8 @@ async fn report_progress(
     order: &Order,
     mailbox: &mpsc::Sender<Message>,
 ) -> std::convert::Infallible {
-    let (sandbox_id, generation) = (&order.spec.sandbox_id, order.spec.generation);
+    let sandbox_id = &order.spec.sandbox_id;
+    let generation = order.spec.generation;
     let mut reported = None;
     loop {
         tokio::time::sleep(PROGRESS).await;
@@ -41,7 +42,8 @@ impl Executor {
         if let Some(networks) = self.runtime.networks() {
             networks.add_authorities(&mut order.spec);
         }
-        let (runtime, mailbox) = (Arc::clone(&self.runtime), self.mailbox.clone());
+        let runtime = Arc::clone(&self.runtime);
+        let mailbox = self.mailbox.clone();
         // Announce now, because the next action may cancel the start.
         runtime.announce(&order.spec);
         let span = Span::current().child(SpanKind::Consumer, "start sandbox");

@@ -72,7 +72,8 @@ impl Executor {
         if !matches!(sandbox.phase, Phase::Running | Phase::Exited { .. }) || sandbox.freeze.may_be_frozen() {
             return None;
         }
-        let (runtime, spec) = (Arc::clone(&self.runtime), Arc::clone(&sandbox.order.spec));
+        let runtime = Arc::clone(&self.runtime);
+        let spec = Arc::clone(&sandbox.order.spec);
         let in_use = self.enter(sandbox_id);
         let (publish, result) = watch::channel(None);
         let stop = self.token.child_token();

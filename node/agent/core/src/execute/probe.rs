@@ -31,10 +31,13 @@ impl Executor {
     pub(super) fn probe(&mut self, order: &Order, until: Option<BootTime>) {
         let Some(probe) = order.spec.readiness.clone() else { return };
         let spec = Arc::clone(&order.spec);
-        let (sandbox_id, generation) = (spec.sandbox_id.clone(), spec.generation);
+        let sandbox_id = spec.sandbox_id.clone();
+        let generation = spec.generation;
         let stop = CancellationToken::new();
         self.probes.insert(sandbox_id.clone(), stop.clone());
-        let (runtime, marks, mailbox) = (Arc::clone(&self.runtime), self.marks.clone(), self.mailbox.clone());
+        let runtime = Arc::clone(&self.runtime);
+        let marks = self.marks.clone();
+        let mailbox = self.mailbox.clone();
         self.spawn(async move {
             let mut reported = String::new();
             let report = |waits_for: String| {
@@ -68,13 +71,15 @@ impl Executor {
         }
         let stop = self.token.child_token();
         self.repeated_probes.insert(spec.sandbox_id.clone(), stop.clone().drop_guard());
-        let (runtime, mailbox) = (Arc::clone(&self.runtime), self.mailbox.clone());
+        let runtime = Arc::clone(&self.runtime);
+        let mailbox = self.mailbox.clone();
         self.tasks.spawn(stop.run_until_cancelled_owned(async move {
             let Some(probe) = &spec.readiness else { return };
             loop {
                 let attempt = || attempt(&*runtime, &spec, &probe.check);
                 let waits_for = readiness::wait_until_not_ready(probe, attempt).await;
-                let (sandbox_id, generation) = (spec.sandbox_id.clone(), spec.generation);
+                let sandbox_id = spec.sandbox_id.clone();
+                let generation = spec.generation;
                 // The mailbox is closed only when the agent shuts down.
                 let _ =
                     mailbox.send(Message::Runtime(Input::Waits { sandbox_id, generation, waits_for })).await;

@@ -73,8 +73,9 @@ impl Executor {
         let Some(link) = self.links.get(&session).filter(|_| ping.egress && pong.terms.is_some()) else {
             return self.send(session, vec![wire::message(v1::agent_message::Body::Pong(pong))]);
         };
-        let (runtime, outbound, id) =
-            (Arc::clone(&self.runtime), link.outbound.clone(), ping.sandbox_id.clone());
+        let runtime = Arc::clone(&self.runtime);
+        let outbound = link.outbound.clone();
+        let id = ping.sandbox_id.clone();
         self.spawn(async move {
             let plan = if let Some(networks) = runtime.networks() {
                 networks.stored_egress(&id).await

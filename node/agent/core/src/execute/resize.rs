@@ -15,7 +15,8 @@ impl Executor {
     pub(super) fn resize(&mut self, spec: Arc<SandboxSpec>) {
         let runtime = Arc::clone(&self.runtime);
         self.spawn(async move {
-            let (resized, sandbox_id) = (runtime.resize(&spec).await, spec.sandbox_id.clone());
+            let resized = runtime.resize(&spec).await;
+            let sandbox_id = spec.sandbox_id.clone();
             if let Err(fault) = &resized {
                 tracing::warn!(
                     sandbox_id,

@@ -26,7 +26,8 @@ pub(super) struct Tracked {
 
 impl Executor {
     pub(super) fn set_frozen(&mut self, sandbox_id: String, generation: u64, frozen: bool) {
-        let (runtime, gone) = (Arc::clone(&self.runtime), CancellationToken::new());
+        let runtime = Arc::clone(&self.runtime);
+        let gone = CancellationToken::new();
         self.freezes.insert(sandbox_id.clone(), gone.clone().drop_guard());
         self.spawn(async move {
             if frozen {
@@ -45,7 +46,8 @@ impl Executor {
     }
 
     pub(super) fn save(&mut self, sandbox_id: String, generation: u64) {
-        let (runtime, returned) = (Arc::clone(&self.runtime), CancellationToken::new());
+        let runtime = Arc::clone(&self.runtime);
+        let returned = CancellationToken::new();
         self.saves.insert(sandbox_id.clone(), returned.clone());
         self.spawn(async move {
             let _returned = returned.drop_guard();
@@ -66,9 +68,12 @@ impl Executor {
         tracked.count = count.map(|_| stop.clone().drop_guard());
         let Some(count) = count else { return };
         let usage = tracked.usage.clone();
-        let (runtime, mailbox) = (Arc::clone(&self.runtime), self.mailbox.clone());
+        let runtime = Arc::clone(&self.runtime);
+        let mailbox = self.mailbox.clone();
         self.tasks.spawn(async move {
-            let (runtime, spec, mailbox) = (&*runtime, &*spec, &mailbox);
+            let runtime = &*runtime;
+            let spec = &*spec;
+            let mailbox = &mailbox;
             let has_ports = spec.published().next().is_some();
             let connections = has_ports.then_some(move || runtime.connections(spec));
             let report = move |idle| {

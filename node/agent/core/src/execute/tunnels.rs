@@ -26,7 +26,8 @@ impl Executor {
         use v1::open_tunnel::Kind;
         use v1::run_task_request::Message;
         let Some(link) = self.links.get(&session) else { return };
-        let (server, connections) = (link.server, link.tunnels.clone());
+        let server = link.server;
+        let connections = link.tunnels.clone();
         let v1::OpenTunnel { tunnel_id, sandbox_id, mut kind, for_operator, mut namespace } = request;
         let in_use = self.use_sandbox(&sandbox_id, kind.as_ref());
         let history = self.histories.get(&sandbox_id);

@@ -10,7 +10,8 @@ use super::State;
 pub(super) fn obstacle(state: &State, order: &Order) -> Option<String> {
     let spec = &order.spec;
     let used = state.table.used_by_others(&spec.sandbox_id);
-    let (needs, total) = (spec.needs(), state.capacity);
+    let needs = spec.needs();
+    let total = state.capacity;
     let fits = |pick: fn(&Capacity) -> u64| {
         pick(&used).checked_add(pick(&needs)).is_some_and(|sum| sum <= pick(&total))
     };

@@ -155,7 +155,8 @@ fn stale_generation(state: &State, command: &Command, known: u64) -> Vec<Action>
 }
 
 fn create(state: &State, command: &Command, order: &Order, now: BootTime) -> Vec<Action> {
-    let (id, generation) = (&order.spec.sandbox_id, order.spec.generation);
+    let id = &order.spec.sandbox_id;
+    let generation = order.spec.generation;
     let report = |generation| Action::Report { sandbox_id: id.clone(), generation };
     let known = state.table.get(id);
     if let Some(sandbox) = known {
@@ -248,11 +249,14 @@ fn update(state: &State, command: &Command, terms: &Update) -> Vec<Action> {
     let Update { generation, expires_at, expire_time, lease, idle_timeout, frozen, .. } = *terms;
     let id = terms.sandbox_id.as_str();
     let apply = |order: &mut Order| {
-        (order.expires_at, order.expire_time) = (expires_at, expire_time);
-        (order.lease, order.idle_timeout) = (lease, idle_timeout);
+        order.expires_at = expires_at;
+        order.expire_time = expire_time;
+        order.lease = lease;
+        order.idle_timeout = idle_timeout;
         if let Some(limits) = terms.limits.filter(|limits| *limits != order.spec.needs()) {
             let spec = Arc::make_mut(&mut order.spec);
-            (spec.cpu_millis, spec.memory_bytes) = (limits.cpu_millis, limits.memory_bytes);
+            spec.cpu_millis = limits.cpu_millis;
+            spec.memory_bytes = limits.memory_bytes;
         }
     };
     let report = Action::Report { sandbox_id: id.to_owned(), generation };
@@ -277,7 +281,8 @@ fn update(state: &State, command: &Command, terms: &Update) -> Vec<Action> {
         return vec![report];
     }
     apply(&mut changed.order);
-    (changed.freeze.wanted, changed.keep_probing) = (frozen, terms.keep_probing);
+    changed.freeze.wanted = frozen;
+    changed.keep_probing = terms.keep_probing;
     changed.egress.wanted = terms.egress_plan.clone().or(changed.egress.wanted);
     let mut actions = vec![Action::Put(Box::new(changed))];
     if matches!(sandbox.phase, Phase::Probing | Phase::Running) {

@@ -10,7 +10,8 @@ use super::{Action, State};
 pub(super) fn reconcile(mut actions: Vec<Action>) -> Vec<Action> {
     let begin = |action: &mut Action| {
         let Action::Put(sandbox) = action else { return None };
-        let (spec, egress) = (&sandbox.order.spec, &mut sandbox.egress);
+        let spec = &sandbox.order.spec;
+        let egress = &mut sandbox.egress;
         // The host's network has no filter, so rules for it are never confirmed.
         let can_begin = !matches!(sandbox.phase, Phase::Exited { .. } | Phase::Failed(_))
             && spec.network != NetworkMode::Host;
@@ -30,7 +31,8 @@ pub(super) fn reconcile(mut actions: Vec<Action>) -> Vec<Action> {
 pub(super) fn enforced(state: &State, id: &str, generation: u64, digest: u64) -> Vec<Action> {
     let found = state.table.get(id).filter(|sandbox| sandbox.order.spec.generation == generation);
     let Some(mut sandbox): Option<Sandbox> = found.cloned() else { return Vec::new() };
-    (sandbox.egress.enforced, sandbox.egress.is_changing) = (digest, false);
+    sandbox.egress.enforced = digest;
+    sandbox.egress.is_changing = false;
     put_and_report(sandbox)
 }
 
@@ -67,12 +69,15 @@ mod tests {
             Order { spec, expires_at: None, expire_time: None, lease: None, heard: None, idle_timeout: None };
         let mut sandbox = Sandbox::creating(order);
         assert_eq!(step(&mut sandbox, Some(2)), ["runtime: give a the egress rules 2"]);
-        (sandbox.phase, sandbox.freeze.frozen) = (Phase::Running, true);
+        sandbox.phase = Phase::Running;
+        sandbox.freeze.frozen = true;
         assert!(step(&mut sandbox, Some(3)).is_empty() && step(&mut sandbox, Some(4)).is_empty());
-        (sandbox.egress.enforced, sandbox.egress.is_changing) = (2, false);
+        sandbox.egress.enforced = 2;
+        sandbox.egress.is_changing = false;
         assert_eq!(step(&mut sandbox, None), ["runtime: give a the egress rules 4"]);
         assert!(sandbox.egress.is_outdated());
-        (sandbox.egress.enforced, sandbox.egress.is_changing) = (4, false);
+        sandbox.egress.enforced = 4;
+        sandbox.egress.is_changing = false;
         assert_eq!(step(&mut sandbox, Some(4)), ["runtime: thaw a"]);
         assert!(!sandbox.egress.is_outdated());
     }

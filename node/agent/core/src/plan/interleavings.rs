@@ -61,7 +61,8 @@ fn command(session: u64, term: u64, sequence: u64, body: Body) -> Input {
 }
 
 fn create(id: &str) -> Body {
-    let (sandbox_id, cluster_id) = (id.to_owned(), "blue".to_owned());
+    let sandbox_id = id.to_owned();
+    let cluster_id = "blue".to_owned();
     let spec = SandboxSpec { sandbox_id, cluster_id, generation: 1, ..SandboxSpec::default() };
     Body::Create(Order {
         spec: Arc::new(spec),
@@ -106,7 +107,8 @@ fn a_stale_create_starts_nothing_missing_from_the_inventory() {
             command(NEW, term, 1, Body::Inventory),
             command(NEW, term, 2, create("b")),
         ];
-        let (mut orders, mut lacked) = (0, 0);
+        let mut orders = 0;
+        let mut lacked = 0;
         merges(&old, &new, &mut Vec::new(), &mut |order| {
             let mut story = Story::new();
             for input in order {

@@ -52,7 +52,8 @@ enum Step {
 }
 
 fn machine_volume() -> VolumeSpec {
-    let (volume_id, path) = ("machine".to_owned(), String::new());
+    let volume_id = "machine".to_owned();
+    let path = String::new();
     VolumeSpec { volume_id, attachment: 1, kind: VolumeKind::Machine, path, read_only: false }
 }
 
@@ -156,7 +157,8 @@ impl World {
 
     fn open(&mut self, session: u64) {
         self.feed(&Input::Opened { session });
-        let (cluster_id, predecessor_id) = ("blue".to_owned(), String::new());
+        let cluster_id = "blue".to_owned();
+        let predecessor_id = String::new();
         self.feed(&Input::Welcome { session, cluster_id, predecessor_id });
     }
 
@@ -174,7 +176,8 @@ impl World {
                 let running: Vec<_> =
                     self.real.iter().filter(|(_, real)| matches!(real, Real::Running(_))).collect();
                 let Some((id, Real::Running(order))) = pick(&running, at) else { return };
-                let (id, order) = ((*id).clone(), order.clone());
+                let id = (*id).clone();
+                let order = order.clone();
                 self.real.insert(id.clone(), Real::Ended(order));
                 let exit = Ended { exit_code: Some(1), reason: String::new(), ..Ended::default() };
                 self.feed(&Input::Exited { sandbox_id: id, exit });
@@ -182,7 +185,8 @@ impl World {
             Step::Freeze { at, frozen } => {
                 let all: Vec<_> = self.state.table.iter().map(|(_, sandbox)| sandbox.order.clone()).collect();
                 let Some(Order { spec, expires_at, .. }) = pick(&all, at).cloned() else { return };
-                let (sandbox_id, generation) = (spec.sandbox_id.clone(), spec.generation);
+                let sandbox_id = spec.sandbox_id.clone();
+                let generation = spec.generation;
                 let update = Update { sandbox_id, generation, expires_at, frozen, ..Update::default() };
                 let obeyed = self.sessions.iter().position(|session| *session == self.state.fence.obeyed);
                 self.command(obeyed.unwrap_or(0) as u64, self.state.fence.term, Body::Update(update));

@@ -71,7 +71,8 @@ fn time_to_start(sandbox: &Sandbox) -> String {
 
 /// Stops a workload that is evicted, or whose start has failed. Its record stays, so that users can read its log.
 fn fail(sandbox: &Sandbox, failure: String) -> Vec<Action> {
-    let (sandbox_id, generation) = (sandbox.order.spec.sandbox_id.clone(), sandbox.generation);
+    let sandbox_id = sandbox.order.spec.sandbox_id.clone();
+    let generation = sandbox.generation;
     let ending = sandbox.in_phase(Phase::Ending { failure: Some(failure) });
     vec![
         Action::Put(Box::new(ending)),

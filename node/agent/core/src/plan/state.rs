@@ -84,7 +84,8 @@ impl Fence {
         if let Some(left) = self.cluster_id.replace(cluster_id.to_owned()) {
             self.former.insert(left, self.term);
         }
-        (self.term, self.obeyed) = (term, 0);
+        self.term = term;
+        self.obeyed = 0;
     }
 }
 

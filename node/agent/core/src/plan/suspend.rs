@@ -23,7 +23,8 @@ pub(super) fn reconcile(mut actions: Vec<Action>, now: BootTime) -> Vec<Action> 
 /// A sandbox that is being stopped is thawed too, because a shim of release 0.1.0 does not do that.
 fn reconcile_freeze(sandbox: &mut Sandbox) -> Option<Action> {
     if matches!(sandbox.phase, Phase::Exited { .. } | Phase::Failed(_)) {
-        (sandbox.freeze, sandbox.save) = (Freeze::default(), Save::NotStarted);
+        sandbox.freeze = Freeze::default();
+        sandbox.save = Save::NotStarted;
         return None;
     }
     // A guest that continued would change its disks, and the saved memory would no longer match them.
@@ -39,7 +40,8 @@ fn reconcile_freeze(sandbox: &mut Sandbox) -> Option<Action> {
 }
 
 fn begin(sandbox: &mut Sandbox, frozen: bool) -> Action {
-    (sandbox.freeze.pending, sandbox.save) = (Some(frozen), Save::NotStarted);
+    sandbox.freeze.pending = Some(frozen);
+    sandbox.save = Save::NotStarted;
     let spec = &sandbox.order.spec;
     Action::SetFrozen { sandbox_id: spec.sandbox_id.clone(), generation: spec.generation, frozen }
 }
@@ -73,7 +75,8 @@ pub(super) fn found_frozen(state: &State, id: &str) -> Vec<Action> {
     if !matches!(sandbox.phase, Phase::Probing | Phase::Running) {
         return Vec::new();
     }
-    (sandbox.freeze.wanted, sandbox.freeze.frozen) = (true, true);
+    sandbox.freeze.wanted = true;
+    sandbox.freeze.frozen = true;
     let freeze = begin(&mut sandbox, true);
     vec![Action::Put(Box::new(sandbox)), freeze]
 }

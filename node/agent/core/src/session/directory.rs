@@ -146,7 +146,8 @@ async fn keep<F: Future<Output = Resolved>>(
     let mut known: BTreeMap<String, BTreeSet<SocketAddr>> = BTreeMap::new();
     let mut failing = BTreeSet::new();
     // Each name has at most one lookup in flight.
-    let (mut lookups, mut in_flight) = (FuturesUnordered::new(), BTreeSet::new());
+    let mut lookups = FuturesUnordered::new();
+    let mut in_flight = BTreeSet::new();
     let mut round = pin!(next_round(None));
     loop {
         let finished: Option<(String, Resolved)> = tokio::select! {
@@ -225,7 +226,8 @@ mod tests {
         };
         let servers = ["1000", "30", "7"].map(str::to_owned).to_vec();
         let (directory, task) = Directory::with_resolver(servers, CancellationToken::new(), resolve);
-        let (task, mut addresses) = (tokio::spawn(task), directory.subscribe());
+        let task = tokio::spawn(task);
+        let mut addresses = directory.subscribe();
         for (count, seconds) in [(1, 8), (2, 24)] {
             let found = addresses.wait_for(|known| known.len() == count);
             timeout(Duration::from_secs(seconds), found).await.unwrap().unwrap();

@@ -215,7 +215,8 @@ async fn keep_one(sessions: Arc<Sessions>, address: SocketAddr, token: Cancellat
     let mut backoff = pauses();
     let mut failures = 0u32;
     // The cause of the last rejection, and the number of rejections since the last session.
-    let (mut rejection, mut rejections) = (String::new(), 0u32);
+    let mut rejection = String::new();
+    let mut rejections = 0u32;
     while !token.is_cancelled() && sessions.directory.has(address) {
         if sessions.has_session_elsewhere(address) {
             tokio::select! {
@@ -239,7 +240,8 @@ async fn keep_one(sessions: Arc<Sessions>, address: SocketAddr, token: Cancellat
             backoff = pauses();
         }
         if !matches!(end, End::Rejected { .. } | End::NotReached(_)) {
-            (rejection, rejections) = (String::new(), 0);
+            rejection = String::new();
+            rejections = 0;
         }
         let mut next_pause = || backoff.next().unwrap_or(LONGEST_PAUSE).min(LONGEST_PAUSE);
         let pause = match end {
@@ -255,7 +257,8 @@ async fn keep_one(sessions: Arc<Sessions>, address: SocketAddr, token: Cancellat
                 if error != rejection {
                     tracing::error!(server = %address, error, "{message}");
                 }
-                (rejection, rejections) = (error, rejections.saturating_add(1));
+                rejection = error;
+                rejections = rejections.saturating_add(1);
                 if rejections > QUICK_RETRIES { scattered(REJECTED_PAUSE) } else { next_pause() }
             }
             End::Lost(error) => {

@@ -188,7 +188,8 @@ impl SessionStream<'_> {
         let mut pulse = interval(self.sessions.heartbeat_interval);
         pulse.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let opened = Instant::now();
-        let (mut store_status, mut store_works) = (self.sessions.volume_status.clone(), None);
+        let mut store_status = self.sessions.volume_status.clone();
+        let mut store_works = None;
         let mut pressure = self.sessions.pressure.subscribe();
         loop {
             tokio::select! {
@@ -263,7 +264,8 @@ impl SessionStream<'_> {
         self.last_heartbeat = BootTime::now();
         self.unacknowledged.push_back((self.heartbeats, self.last_heartbeat));
         let used = wire::capacity(self.sessions.agent_status.borrow().used);
-        let ((image_digest, images), volumes) = (self.images(), self.volume_status());
+        let (image_digest, images) = self.images();
+        let volumes = self.volume_status();
         let (egress_refusals, dropped_egress_refusals) = self.sessions.refusals.take();
         let heartbeat = v1::Heartbeat {
             number: self.heartbeats,
@@ -336,7 +338,8 @@ impl SessionStream<'_> {
             }
             Some(_) => {}
         }
-        let (session, heard) = (self.number, self.heard);
+        let session = self.number;
+        let heard = self.heard;
         let message = Message::Server { session, message: Box::new(message), received, heard };
         match self.sessions.mailbox.send(message).await {
             // An immediate retry would get the same welcome.
@@ -382,7 +385,8 @@ impl SessionStream<'_> {
             return End::Superseded;
         }
         if goodbye.fatal {
-            let (server, reason) = (self.address.to_string(), goodbye.reason.clone());
+            let server = self.address.to_string();
+            let reason = goodbye.reason.clone();
             let v1::Goodbye { duplicate, registered_start, .. } = *goodbye;
             let message = Message::SentAway { server, reason, duplicate, registered_start };
             // This stops the loop, unless it has already stopped.

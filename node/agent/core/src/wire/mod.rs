@@ -113,7 +113,8 @@ fn create_body(
     heard: Option<BootTime>,
     cluster_id: String,
 ) -> Body {
-    let (sandbox_id, generation) = (create.sandbox_id.clone(), create.generation);
+    let sandbox_id = create.sandbox_id.clone();
+    let generation = create.generation;
     match order(create, now, heard, cluster_id) {
         Ok(order) => Body::Create(order),
         Err(reason) => Body::Unusable { sandbox_id, generation, reason },

@@ -200,7 +200,8 @@ pub(crate) fn inventory(state: &State, processed_sequence: u64, host: &str) -> V
     if parts.is_empty() {
         parts.push(Vec::new());
     }
-    let (term, last) = (state.fence.term, parts.len() - 1);
+    let term = state.fence.term;
+    let last = parts.len() - 1;
     let to_message = |(part, sandboxes)| {
         let last = part == last;
         let part = part as u32;

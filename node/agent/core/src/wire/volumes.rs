@@ -65,7 +65,8 @@ mod tests {
     use super::*;
 
     fn at(volume_id: &str, kind: v1::VolumeKind, path: &str) -> v1::AttachedVolume {
-        let (volume_id, path) = (volume_id.to_owned(), path.to_owned());
+        let volume_id = volume_id.to_owned();
+        let path = path.to_owned();
         v1::AttachedVolume { volume_id, attachment: 7, kind: kind.into(), path, read_only: false }
     }
 
