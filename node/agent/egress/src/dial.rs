@@ -126,12 +126,14 @@ impl Dialer {
         let config = ResolverConfig::from_name_servers(servers.collect());
         let mut resolver = TokioResolver::builder_with_config(config, TokioRuntimeProvider::default());
         let options = resolver.options_mut();
-        (options.attempts, options.use_hosts_file) = (1, ResolveHosts::Never);
+        options.attempts = 1;
+        options.use_hosts_file = ResolveHosts::Never;
         if upstream.is_some() {
             options.timeout = UPSTREAM_LOOKUP_TIMEOUT;
         } else {
             // A cache would hide new records, and the name server's rotation of addresses.
-            (options.timeout, options.cache_size) = (LOOKUP_TIMEOUT, 0);
+            options.timeout = LOOKUP_TIMEOUT;
+            options.cache_size = 0;
         }
         let tls = crate::tls::client_config().map_err(io::Error::other)?;
         let resolver = resolver.build().map_err(io::Error::other)?;
@@ -165,7 +167,9 @@ impl Dialer {
     /// A program may have the address from before its rules, a move or the loss of a proxy. Where no SNI or `Host`
     /// follows, the proxy then looks up the names that the rules allow on the port.
     pub(crate) async fn identify(self: &Arc<Self>, sandbox: &Sandbox, chosen: SocketAddrV4) -> Option<Name> {
-        let (policy, address, port) = (sandbox.policy(), *chosen.ip(), chosen.port());
+        let policy = sandbox.policy();
+        let address = *chosen.ip();
+        let port = chosen.port();
         let known = Destination { name: sandbox.name_of(address, port), address: Some(address), port };
         if known.name.is_some() || WEB_PORTS.contains(&port) || policy.check(&known).is_ok() {
             return known.name;
@@ -183,7 +187,8 @@ impl Dialer {
             }
             let mut lookups = JoinSet::new();
             for name in names.into_iter().take(MAX_SEARCHED) {
-                let (this, name) = (Arc::clone(self), name.clone());
+                let this = Arc::clone(self);
+                let name = name.clone();
                 lookups.spawn(async move { (this.look_up(&name, RecordType::A).await, name) });
             }
             while let Some(done) = lookups.join_next().await {
@@ -441,7 +446,8 @@ mod tests {
             v1::EgressRules { egress: Some(v1::Egress { allow: vec!["a.test".into()] }), deny: Vec::new() };
         let policy = Policy::new(&v1::EgressPlan { own: Some(own), ..Default::default() }).unwrap();
         let sandbox = Sandbox::new(policy.into(), Log::default(), |_, _| {});
-        let (name, address): (Name, _) = ("a.test".parse().unwrap(), Ipv4Addr::new(192, 0, 2, 1));
+        let name: Name = "a.test".parse().unwrap();
+        let address: _ = Ipv4Addr::new(192, 0, 2, 1);
         for (seconds, is_open) in [(600, true), (0, false)] {
             sandbox.remember_until(address, &name, Instant::now() + Duration::from_secs(seconds));
             let routes =

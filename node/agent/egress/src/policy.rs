@@ -252,7 +252,8 @@ mod tests {
     }
 
     fn policy(namespace: &str, own: &str) -> Policy {
-        let (policy, own) = (Some(rules(namespace)), Some(rules(own)));
+        let policy = Some(rules(namespace));
+        let own = Some(rules(own));
         Policy::new(&v1::EgressPlan { policy, own, ..v1::EgressPlan::default() }).unwrap()
     }
 

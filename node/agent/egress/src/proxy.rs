@@ -221,7 +221,8 @@ impl Shared {
         let stream = sandbox.hand_over(tuned(stream).ok()?, from.port(), chosen)?;
         let slot = self.admit(&sandbox, chosen, None)?;
         if is_dns {
-            let (connection, dialer) = (slot.connection.clone(), Arc::clone(&self.dialer));
+            let connection = slot.connection.clone();
+            let dialer = Arc::clone(&self.dialer);
             connection.spawn(async move { dns::serve(&dialer, &sandbox, slot.fill(stream)).await });
         } else {
             self.spawn(slot, Arrival::Accepted(stream), chosen);
@@ -290,8 +291,9 @@ impl Shared {
                 sandbox.record(EgressProtocol::Dns, String::new(), 0, Err(&stopped));
                 continue;
             };
-            let (query, socket, dialer) =
-                (buffer[..length].to_vec(), Arc::clone(&socket), Arc::clone(&self.dialer));
+            let query = buffer[..length].to_vec();
+            let socket = Arc::clone(&socket);
+            let dialer = Arc::clone(&self.dialer);
             tokio::spawn(async move {
                 let responding = dns::respond(&dialer, &sandbox, &query, true);
                 if let Some(Some(response)) = sandbox.gone.run_until_cancelled(responding).await {

@@ -210,7 +210,9 @@ impl Sandbox {
                 "the sandbox has too many connections (limit {MAX_CONNECTIONS})"
             )));
         }
-        let (id, cancel, closed) = (state.next_id, self.gone.child_token(), CancellationToken::new());
+        let id = state.next_id;
+        let cancel = self.gone.child_token();
+        let closed = CancellationToken::new();
         state.next_id += 1;
         state.open.insert(
             id,

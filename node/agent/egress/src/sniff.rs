@@ -118,7 +118,8 @@ mod tests {
             (b"get key\r\n".to_vec(), Protocol::Other),
             (b"SSH-2.0-OpenSSH\r\n".to_vec(), Protocol::Other),
         ] {
-            let ((mut client, server), sent) = (tokio::io::duplex(1), bytes.clone());
+            let (mut client, server) = tokio::io::duplex(1);
+            let sent = bytes.clone();
             tokio::spawn(async move { client.write_all(&sent).await });
             let (protocol, mut stream) = sniff(server).await.unwrap();
             let mut replayed = Vec::new();

@@ -125,7 +125,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_peer_that_vanishes_after_its_end_is_noticed() {
-        let ([near, mut far], token) = (pair().await, CancellationToken::new());
+        let [near, mut far] = pair().await;
+        let token = CancellationToken::new();
         let mut near = near.cancel_when_abandoned(token.clone());
         far.shutdown().await.unwrap();
         assert_eq!(near.read(&mut [0]).await.unwrap(), 0);
@@ -144,7 +145,9 @@ mod tests {
 
     #[tokio::test]
     async fn a_reset_after_a_shutdown_discards_nothing() {
-        let ([mut near, mut far], sent, mut received) = (pair().await, vec![0; 8 << 20], Vec::new());
+        let [mut near, mut far] = pair().await;
+        let sent = vec![0; 8 << 20];
+        let mut received = Vec::new();
         let send = async {
             near.write_all(&sent).await.unwrap();
             near.shutdown().await.unwrap();

@@ -72,7 +72,9 @@ impl Forwarder {
 
     /// The server that a request without a host is for. `None`: it is unknown, or the rules need no name.
     pub(super) fn implied_name(&self) -> Option<Name> {
-        let (sandbox, address, port) = (&self.connection.sandbox, *self.chosen.ip(), self.chosen.port());
+        let sandbox = &self.connection.sandbox;
+        let address = *self.chosen.ip();
+        let port = self.chosen.port();
         let needs_name =
             sandbox.policy().check(&Destination { name: None, address: Some(address), port }).is_err();
         self.tls_name.clone().or_else(|| sandbox.name_of(address, port).filter(|_| needs_name))
@@ -98,7 +100,8 @@ impl Forwarder {
 
     /// Sets the headers of the current rules in a checked request, and logs it as allowed.
     pub(super) fn admit(&self, name: Option<&Name>, fields: &mut Fields) -> Result<(), Rejection> {
-        let (policy, mut added) = (self.connection.sandbox.policy(), Vec::new());
+        let policy = self.connection.sandbox.policy();
+        let mut added = Vec::new();
         if let Some(host) = self.tls_name.as_ref().and_then(|name| policy.host(name, self.chosen.port())) {
             let unavailable = |reason: &String| {
                 self.reject(name, StatusCode::SERVICE_UNAVAILABLE, &Stopped::Refused(reason.clone()))
@@ -125,7 +128,8 @@ impl Forwarder {
 
     /// The host, with the port unless that is the default.
     pub(super) fn authority(&self, name: Option<&Name>) -> String {
-        let (host, port) = (self.host(name), self.chosen.port());
+        let host = self.host(name);
+        let port = self.chosen.port();
         let default = if self.tls_name.is_some() { 443 } else { 80 };
         if port == default { host } else { format!("{host}:{port}") }
     }

@@ -121,7 +121,8 @@ async fn next_request(client: &mut Peer, slot: &mut Option<Server>) -> Result<Re
 
 /// Reads up to the empty line, or only the first line if that is not HTTP. After an error, `head` has what arrived.
 async fn read_head(reader: &mut Reader, head: &mut Vec<u8>) -> Result<(), Broken> {
-    let (mut reader, mut has_begun) = (reader.take(MAX_HEAD_BYTES as u64), false);
+    let mut reader = reader.take(MAX_HEAD_BYTES as u64);
+    let mut has_begun = false;
     loop {
         let start = head.len();
         reader.read_until(b'\n', head).await.map_err(Broken::Read)?;
@@ -176,7 +177,8 @@ async fn close(server: Option<Server>) {
 }
 
 async fn reject(client: &mut Peer, rejection: &Rejection, request: Option<&Request>) -> Result<(), Broken> {
-    let (Rejection { status, text }, length) = (rejection, rejection.text.len());
+    let Rejection { status, text } = rejection;
+    let length = rejection.text.len();
     let close = if request.is_some_and(Request::precedes_another) { "" } else { "Connection: close\r\n" };
     let body = if request.is_some_and(|request| request.method == b"HEAD") { "" } else { text };
     let response = format!(

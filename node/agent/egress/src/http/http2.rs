@@ -53,7 +53,8 @@ pub(super) async fn serve(forwarder: &Forwarder, client: Peer, server: Result<Pe
         Ok(server) => (server, None),
         Err(stopped) => (stand_in(forwarder), Some(stopped)),
     };
-    let (rules, Peer { mut reader, writer }) = (Rules { forwarder, stopped: stopped.as_ref() }, client);
+    let rules = Rules { forwarder, stopped: stopped.as_ref() };
+    let Peer { mut reader, writer } = client;
     let relay = Relay { rules, session: Session::new(rules).into(), to_sandbox: Mutex::new(writer) };
     // The server's settings must be the first frame.
     let download = relay.download(&mut server.reader, relay.to_sandbox.lock().await);
@@ -122,7 +123,8 @@ impl Relay<'_> {
     }
 
     async fn download(&self, from: &mut Reader, locked: MutexGuard<'_, Writer>) -> Result<(), Broken> {
-        let (copied, forwarder) = (self.copy_responses(from, locked).await, self.rules.forwarder);
+        let copied = self.copy_responses(from, locked).await;
+        let forwarder = self.rules.forwarder;
         if let Err(broken) = &copied
             && self.session.lock().abandon()
         {

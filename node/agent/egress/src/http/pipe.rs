@@ -133,7 +133,8 @@ pub(super) async fn both(
             Err(_) => first,
         }
     }
-    let (mut one, mut other) = (pin!(one), pin!(other));
+    let mut one = pin!(one);
+    let mut other = pin!(other);
     tokio::select! {
         first = &mut one => finish(first, other).await,
         first = &mut other => finish(first, one).await,
@@ -148,7 +149,8 @@ pub(super) async fn tunnel(client: &mut Peer, server: &mut Peer) -> Result<(), B
 
 /// Relays a connection unread. An error of the server reaches the sandbox as a reset.
 pub(crate) async fn relay(connection: &Connection, client: impl Io + 'static, server: Box<dyn Io>) {
-    let (mut client, mut server) = (Peer::new(Box::new(client)), Peer::new(server));
+    let mut client = Peer::new(Box::new(client));
+    let mut server = Peer::new(server);
     if tunnel(&mut client, &mut server).await.is_err() {
         connection.abort();
     }

@@ -127,7 +127,8 @@ impl<G: Gate> Session<G> {
             block.flags |= frame.flags & flag::END_HEADERS;
             frame = block;
         }
-        let (id, is_known) = (frame.stream, self.streams.contains_key(&frame.stream));
+        let id = frame.stream;
+        let is_known = self.streams.contains_key(&frame.stream);
         let passes = match frame.kind {
             kind::HEADERS => return self.on_headers(frame),
             kind::DATA => {
@@ -173,7 +174,8 @@ impl<G: Gate> Session<G> {
     }
 
     fn on_headers(&mut self, mut frame: Frame) -> Result<Output, &'static str> {
-        let (id, mut output) = (frame.stream, Output::default());
+        let id = frame.stream;
+        let mut output = Output::default();
         if frame.has(flag::PADDED) {
             frame.payload = frame.content()?.to_vec();
             frame.flags &= !flag::PADDED;
@@ -225,7 +227,8 @@ impl<G: Gate> Session<G> {
     /// resets the stream, since it would smuggle a request past a server that translates to HTTP/1.
     fn count(&mut self, frame: &Frame, length: usize, output: &mut Output) -> bool {
         let Some(mut stream) = self.streams.remove(&frame.stream) else { return false };
-        let (length, ends) = (length as u64, frame.has(flag::END_STREAM));
+        let length = length as u64;
+        let ends = frame.has(flag::END_STREAM);
         if !stream.is_sending
             || stream.unsent.is_some_and(|unsent| length > unsent || (ends && length < unsent))
         {
@@ -238,7 +241,8 @@ impl<G: Gate> Session<G> {
             }
             return false;
         }
-        (stream.unsent, stream.is_sending) = (stream.unsent.map(|unsent| unsent - length), !ends);
+        stream.unsent = stream.unsent.map(|unsent| unsent - length);
+        stream.is_sending = !ends;
         if stream.is_sending || stream.is_receiving {
             self.streams.insert(frame.stream, stream);
         }
@@ -407,8 +411,10 @@ mod tests {
             |f: Frame| [vec![f.payload.len() as u8, f.kind, f.flags, f.stream as u8], f.payload].concat();
         let samples = [frames.map(pack).concat()];
         test_fuzz::fuzz!("HTTP/2 frames of requests", samples, |bytes: &[u8]| {
-            let (mut session, mut server, mut bytes, mut last) =
-                (Session::new(OneHost), HpackDecoder::default(), bytes, 0);
+            let mut session = Session::new(OneHost);
+            let mut server = HpackDecoder::default();
+            let mut bytes = bytes;
+            let mut last = 0;
             while let Some((&[length, kind, flags, stream], rest)) = bytes.split_first_chunk()
                 && let Some((payload, rest)) = rest.split_at_checked(length.into())
                 && let Ok(output) = session.on_sandbox_frame(Frame {
