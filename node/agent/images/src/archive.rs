@@ -119,8 +119,8 @@ pub(super) fn read(path: &Path, progress: &Progress, keep: &mut Keep<'_>) -> Res
                 // The name of a blob is its digest, unless it has an extension, as Bazel's layers do.
                 let digest = name.strip_prefix("blobs/").map(|digest| digest.replacen('/', ":", 1));
                 let digest = digest.filter(|digest| !digest.contains('.'));
-                let (size, position) =
-                    (entry.size(), file.clone().map(|file| (file, entry.raw_file_position())));
+                let size = entry.size();
+                let position = file.clone().map(|file| (file, entry.raw_file_position()));
                 let mut magic = Vec::new();
                 (&mut entry).take(Compression::MAGIC_BYTES).read_to_end(&mut magic).map_err(damaged)?;
                 let member = Member { name: &name, size, digest, position };

@@ -85,7 +85,8 @@ impl BuildStore {
         } else {
             (name, None)
         };
-        let (progress, urgency) = (&Progress::default(), Urgency::Needed);
+        let progress = &Progress::default();
+        let urgency = Urgency::Needed;
         let obtained = async {
             let request = Request { namespace, name: &name, progress, urgency, registry: registry.as_ref() };
             if task.recipe.as_ref().is_some_and(|recipe| recipe.no_cache_from_line == 1)
@@ -102,7 +103,8 @@ impl BuildStore {
             }
             Ok::<_, Arc<ImageError>>(self.open(&image).await?)
         };
-        let (mut obtained, mut noted) = (std::pin::pin!(obtained), None);
+        let mut obtained = std::pin::pin!(obtained);
+        let mut noted = None;
         loop {
             if let Ok(base) = tokio::time::timeout(REPORT_INTERVAL, &mut obtained).await {
                 return base.map_err(|error| message(&error).replace(&name.to_string(), reference));
@@ -150,7 +152,8 @@ impl BuildStore {
         if request.name.digest().is_some() {
             return Ok(());
         }
-        let (inner, name) = (&self.images.0, request.name.to_string());
+        let inner = &self.images.0;
+        let name = request.name.to_string();
         let record = inner.store.records(None).await?.into_iter().find(|record| record.name == name);
         if let Some(record) = record.filter(|record| record.labels.contains_key(PULLED[0])) {
             Box::pin(inner.pull(request, record.labels)).await?;

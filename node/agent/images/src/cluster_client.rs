@@ -121,9 +121,11 @@ impl ClusterClient {
         &self,
         attempt: impl Fn(Channel) -> BoxFuture<'a, Result<T, Status>>,
     ) -> Result<T, Status> {
-        let (mut backoff, mut failed_for) = (Backoff::new(FIRST_PAUSE, LONGEST_PAUSE), Duration::ZERO);
+        let mut backoff = Backoff::new(FIRST_PAUSE, LONGEST_PAUSE);
+        let mut failed_for = Duration::ZERO;
         loop {
-            let (turn, began) = (self.turn.load(Ordering::Relaxed), Instant::now());
+            let turn = self.turn.load(Ordering::Relaxed);
+            let began = Instant::now();
             let status = match attempt(self.connect(turn, KEEPALIVE)?).await {
                 Err(status) if is_transient(&status) => status,
                 result => return result,

@@ -130,7 +130,8 @@ impl Inner {
     ) -> Result<Reservation, ImageError> {
         let _alone = self.disk_space.looking.lock().await;
         let needed = fetched.saturating_mul(SPACE_PER_BYTE);
-        let (mut unused, mut only_needed) = (None, false);
+        let mut unused = None;
+        let mut only_needed = false;
         let mut has_build_cache = self.build_cache.get().is_some();
         while let Some(Disk { path, space }) = self.store.disk().await? {
             let space = space.outside(self.reserve);

@@ -101,7 +101,8 @@ impl Images {
                 // A later change then has another timestamp.
                 tokio::time::sleep(SETTLING).await;
                 self.publish().await?;
-                (listed, *failing) = (changed, false);
+                listed = changed;
+                *failing = false;
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }

@@ -74,7 +74,9 @@ impl Images {
         name: Option<ImageName>,
         progress: &Progress,
     ) -> Result<Vec<Arc<Image>>, ImageError> {
-        let (file, into, reporter) = (path.to_owned(), store.clone(), progress.clone());
+        let file = path.to_owned();
+        let into = store.clone();
+        let reporter = progress.clone();
         let runtime = Handle::current();
         let read = try_blocking(move || {
             archive::read(&file, &reporter, &mut |member, data| archive::keep(member, data, &into, &runtime))

@@ -47,7 +47,8 @@ impl Images {
 
     /// Points the agent's own `tag` to `image`, unless an operator has installed that name.
     pub async fn move_tag(&self, tag: &ImageName, image: &Image) -> Result<(), ImageError> {
-        let (store, name) = (self.0.store.of(tag), tag.to_string());
+        let store = self.0.store.of(tag);
+        let name = tag.to_string();
         if store.target(&name).await?.is_some_and(|target| target.digest == image.digest) {
             return Ok(());
         }

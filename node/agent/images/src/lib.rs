@@ -298,7 +298,9 @@ impl Images {
         if let Some(image) = self.0.ready(name).await? {
             return Ok(image);
         }
-        let (inner, wanted, namespace) = (Arc::clone(&self.0), name.clone(), namespace.to_owned());
+        let inner = Arc::clone(&self.0);
+        let wanted = name.clone();
+        let namespace = namespace.to_owned();
         let obtain = |progress| async move {
             let timer = Timer::pull_of_image();
             let request = Request {
@@ -411,10 +413,8 @@ impl Inner {
         request: Request<'_>,
     ) -> Result<(Descriptor, Reservation), ImageError> {
         let Request { namespace, name, progress, urgency, registry } = request;
-        let (mirrors, origin) = (
-            Registry::mirrors(name, &self.config.registries),
-            Registry::origin(name, &self.config.registries),
-        );
+        let mirrors = Registry::mirrors(name, &self.config.registries);
+        let origin = Registry::origin(name, &self.config.registries);
         let from = |source| async move {
             let pull = Pull { images: self, store, name, source, progress, namespace, urgency };
             pull.run().instrument(tracing::warn_span!("pull", image = %name)).await

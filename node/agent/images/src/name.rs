@@ -39,7 +39,8 @@ fn parse_reference(text: &str) -> Result<Reference, ParseError> {
         Some(("sha256" | "sha384" | "sha512", _)) => return Err(ParseError::DigestInvalidLength),
         Some(_) => return Err(ParseError::DigestUnsupported),
     }
-    let (registry, repository) = (registry.to_owned(), repository.into_owned());
+    let registry = registry.to_owned();
+    let repository = repository.into_owned();
     Ok(match (tag, digest) {
         (_, None) => Reference::with_tag(registry, repository, tag.unwrap_or(DEFAULT_TAG).into()),
         (None, Some(digest)) => Reference::with_digest(registry, repository, digest.into()),

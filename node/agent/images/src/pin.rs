@@ -10,7 +10,8 @@ impl Images {
     /// Names `image` by its digest, and returns it under that name. The name can be evicted only if the image was pulled
     /// for a sandbox, because no registry may have an image that an operator installed.
     pub async fn pin(&self, image: &Image) -> Result<Arc<Image>, ImageError> {
-        let (store, name) = (self.0.store.of(&image.name), image.name.pinned(&image.digest));
+        let store = self.0.store.of(&image.name);
+        let name = image.name.pinned(&image.digest);
         let text = name.to_string();
         let records = store.records(Some(&image.digest)).await?;
         if !records.iter().any(|record| record.name == text) {

@@ -222,7 +222,8 @@ mod tests {
     #[test]
     fn a_manifest_without_a_platform_must_be_the_only_one() {
         let mut documents = Documents::default();
-        let (one, two) = (documents.platforms(&[""]), documents.platforms(&["", ""]));
+        let one = documents.platforms(&[""]);
+        let two = documents.platforms(&["", ""]);
         assert!(documents.search(&one, Arch::Amd64, 1).is_ok());
         assert!(documents.search(&two, Arch::Amd64, 1).is_err());
     }

@@ -102,8 +102,9 @@ impl Inner {
         digest: &str,
     ) -> Result<Option<ImageManifest>, ImageError> {
         let unusable = |why: String| ImageError::Unusable { name: name.to_string(), why };
-        let (mut search, mut digest, mut incomplete) =
-            (Search::new(Machine::this()), digest.to_owned(), false);
+        let mut search = Search::new(Machine::this());
+        let mut digest = digest.to_owned();
+        let mut incomplete = false;
         loop {
             if let Some(bytes) = self.store.of(name).document(&digest).await? {
                 let found = Document::parse(&bytes).and_then(|document| search.visit(document));

@@ -58,7 +58,9 @@ impl SavedImages {
                 .map(|Found { target, names }| Ok(Found { target: all.add_document(&target)?, names }))
                 .collect::<Result<_, ImageError>>()?,
         };
-        let (names, mut blobs, mut warnings) = (names(found, name)?, BTreeMap::new(), Vec::new());
+        let names = names(found, name)?;
+        let mut blobs = BTreeMap::new();
+        let mut warnings = Vec::new();
         for (name, digest) in &names {
             let checks = all.collect(digest, &mut blobs)?;
             match checks.into_iter().reduce(Result::or) {
@@ -115,7 +117,8 @@ impl Blobs {
     /// Adds a generated document, and returns its digest.
     fn add_document(&mut self, document: &impl serde::Serialize) -> Result<String, ImageError> {
         let bytes = serde_json::to_vec(document).map_err(bad)?;
-        let (digest, blob) = (digest(&bytes), self.append(&bytes)?);
+        let digest = digest(&bytes);
+        let blob = self.append(&bytes)?;
         self.by_digest.insert(digest.clone(), blob);
         Ok(digest)
     }
@@ -153,7 +156,9 @@ impl Blobs {
         used: &mut BTreeMap<String, SavedBlob>,
     ) -> Result<Vec<Result<(), String>>, ImageError> {
         let find = |digest: String| self.by_digest.get(&digest).cloned().map(|blob| (digest, blob));
-        let (mut left, mut seen, mut checks) = (vec![root.to_owned()], HashSet::new(), Vec::new());
+        let mut left = vec![root.to_owned()];
+        let mut seen = HashSet::new();
+        let mut checks = Vec::new();
         let read = |blob: &SavedBlob| {
             let mut bytes = vec![0; MAX_DOCUMENT.min(blob.size as usize)];
             blob.file.read_exact_at(&mut bytes, blob.offset).map_err(bad)?;

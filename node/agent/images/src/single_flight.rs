@@ -102,7 +102,8 @@ mod tests {
 
     #[tokio::test]
     async fn all_waiters_share_one_result() {
-        let (single_flight, begun) = (SingleFlight::default(), AtomicUsize::new(0));
+        let single_flight = SingleFlight::default();
+        let begun = AtomicUsize::new(0);
         let (go, gone) = oneshot::channel::<()>();
         let mut gone = Some(gone);
         let waiting: Vec<_> = (0..20)

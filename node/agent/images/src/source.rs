@@ -37,7 +37,8 @@ impl<'a> Source<'a> {
             return registry.document(digest).await;
         }
         let digest = digest.unwrap_or_default();
-        let (mut pieces, mut bytes) = (self.blob(digest, 0).await?.stream, Vec::new());
+        let mut pieces = self.blob(digest, 0).await?.stream;
+        let mut bytes = Vec::new();
         while bytes.len() <= MAX_DOCUMENT
             && let Some(piece) = pieces.try_next().await?
         {

@@ -41,7 +41,8 @@ impl FromStr for Mirror {
 
     fn from_str(text: &str) -> Result<Self, InvalidMirror> {
         let (origin, mirror) = text.split_once('=').ok_or(InvalidMirror("the `=` is missing"))?;
-        let (origin, mirror) = (origin.trim(), mirror.trim());
+        let origin = origin.trim();
+        let mirror = mirror.trim();
         // Image names have the same rule: without a dot or a port, the first part is a user of Docker Hub.
         if !is_authority(origin) || !(origin.contains(['.', ':']) || origin == "localhost") {
             return Err(InvalidMirror("the registry is not a host as image names have it"));

@@ -285,7 +285,8 @@ async fn ask_helper(program: &str, server: &str) -> Result<Login, String> {
         let piped = "the stream is piped";
         // A helper may exit without reading its input.
         let _ = child.stdin.take().expect(piped).write_all(server.as_bytes()).await;
-        let (stdout, stderr) = (child.stdout.take().expect(piped), child.stderr.take().expect(piped));
+        let stdout = child.stdout.take().expect(piped);
+        let stderr = child.stderr.take().expect(piped);
         tokio::try_join!(child.wait(), read_bounded(stdout), read_bounded(stderr))
     };
     let (status, stdout, stderr) = tokio::time::timeout(HELPER_TIMEOUT, run)
@@ -293,7 +294,8 @@ async fn ask_helper(program: &str, server: &str) -> Result<Login, String> {
         .map_err(|_| format!("{program} did not finish within {HELPER_TIMEOUT:?}"))?
         .map_err(|error| format!("cannot run {program}: {error}"))?;
     if !status.success() {
-        let (stdout, stderr) = (String::from_utf8_lossy(&stdout), String::from_utf8_lossy(&stderr));
+        let stdout = String::from_utf8_lossy(&stdout);
+        let stderr = String::from_utf8_lossy(&stderr);
         // The protocol's response for an unknown server.
         if stdout.contains("not found") {
             return Ok(Login::Anonymous);

@@ -93,7 +93,8 @@ fn redirect_target(response: &Response) -> Option<Url> {
 
 fn unreachable(url: &Url, error: reqwest::Error) -> RegistryError {
     // A URL may contain a signature.
-    let (host, text) = (authority(url), with_causes(&error.without_url()));
+    let host = authority(url);
+    let text = with_causes(&error.without_url());
     let has_proxy = ["HTTPS_PROXY", "https_proxy", "ALL_PROXY", "all_proxy"]
         .into_iter()
         .any(|name| std::env::var_os(name).is_some_and(|value| !value.is_empty()));

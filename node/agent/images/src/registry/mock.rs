@@ -114,7 +114,8 @@ async fn serve(
     while let Some((name, value)) = lines.next_line().await?.unwrap_or_default().split_once(": ") {
         headers.insert(name.to_owned(), value.to_owned());
     }
-    let (mut socket, mut body) = (lines.into_inner(), String::new());
+    let mut socket = lines.into_inner();
+    let mut body = String::new();
     let length = headers.get("content-length").map_or(0, |length| length.parse().unwrap());
     (&mut socket).take(length).read_to_string(&mut body).await?;
     let seen = Seen { number: log.lock().len(), line, body, headers };

@@ -57,7 +57,8 @@ impl Registry {
     pub(super) fn origin(name: &ImageName, config: &RegistryConfig) -> Self {
         let is_hub = canonical_host(name.registry()) == "docker.io";
         let hosts = (name.registry(), if is_hub { DOCKER_HUB_API } else { name.registry() });
-        let (scheme, repository) = (plain_http(config, hosts.0), name.reference().repository().to_owned());
+        let scheme = plain_http(config, hosts.0);
+        let repository = name.reference().repository().to_owned();
         let session = Session::new(hosts, scheme, repository, config.credentials.clone());
         Self { session, name: name.clone(), is_mirror: false }
     }

@@ -62,7 +62,8 @@ impl Session {
     ) -> Self {
         let is_loopback = format!("http://{api_host}").parse().is_ok_and(|url| http::is_loopback(&url));
         let scheme = scheme.or((!is_loopback).then_some("https")).map(OnceLock::from).unwrap_or_default();
-        let (host, api_host) = (host.to_owned(), api_host.to_owned());
+        let host = host.to_owned();
+        let api_host = api_host.to_owned();
         Self {
             http: Http::default(),
             host,

@@ -113,7 +113,8 @@ impl Cache {
                 Some(key) => self.remove(&key)?,
                 None if spare >= needed => return Ok(()),
                 None => {
-                    let (needed_mib, free_mib) = (needed.div_ceil(MIB), spare / MIB);
+                    let needed_mib = needed.div_ceil(MIB);
+                    let free_mib = spare / MIB;
                     return Err(RootImageError::NoSpace { needed_mib, free_mib });
                 }
             }
@@ -155,7 +156,8 @@ impl Workspace {
 
     /// Adds the built image to the cache durably, and links it to `link`.
     pub(super) fn commit(self, key: &Key, digest: &str, link: &Path) -> Result<(), FileFault> {
-        let (image, entry) = (self.image(), self.0.with_file_name(&key.0));
+        let image = self.image();
+        let entry = self.0.with_file_name(&key.0);
         let sealed = File::open(&image).and_then(|file| {
             file.set_permissions(Permissions::from_mode(0o444))?;
             file.sync_all()

@@ -63,18 +63,25 @@ impl RootImages {
     pub async fn link(&self, namespace: &str, image: &Image, link: &Path) -> Result<String, RootImageError> {
         let key = Key::new(&image.chain_id, &self.tool);
         let lock = self.lock(&key).await;
-        let (cache, wanted, to) = (self.cache.clone(), key.clone(), link.to_owned());
+        let cache = self.cache.clone();
+        let wanted = key.clone();
+        let to = link.to_owned();
         if let Some(digest) = blocking(move || cache.link(&wanted, &to)).await? {
             return Ok(digest);
         }
         let inner = &self.images.0;
         let _slot = inner.unpacking.take(&inner.config.snapshotter, namespace).await;
         self.remove_obsolete().await?;
-        let (cache, needed, reserve) = (self.cache.clone(), self.size(image).await?, inner.reserve);
+        let cache = self.cache.clone();
+        let needed = self.size(image).await?;
+        let reserve = inner.reserve;
         blocking(move || cache.make_space(needed, reserve)).await?;
 
-        let (cache, link, cancelled) = (self.cache.clone(), link.to_owned(), CancellationToken::new());
-        let (_cancel_on_drop, name) = (cancelled.clone().drop_guard(), image.name.clone());
+        let cache = self.cache.clone();
+        let link = link.to_owned();
+        let cancelled = CancellationToken::new();
+        let _cancel_on_drop = cancelled.clone().drop_guard();
+        let name = image.name.clone();
         let build = |snapshot| {
             blocking(move || -> Result<_, RootImageError> {
                 let _lock = lock;
@@ -94,8 +101,8 @@ impl RootImages {
         };
         // If the agent dies, the snapshot goes when the lease expires.
         let (store, lease) = store.leased(lease_time(Some(build::TIMEOUT))).await?;
-        let (snapshotter, snapshot) =
-            (store.snapshotter.clone(), format!("sandkeeper-root-{}", Uuid::new_v4()));
+        let snapshotter = store.snapshotter.clone();
+        let snapshot = format!("sandkeeper-root-{}", Uuid::new_v4());
         let request = PrepareSnapshotRequest {
             snapshotter: snapshotter.clone(),
             key: snapshot.clone(),

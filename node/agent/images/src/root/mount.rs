@@ -33,7 +33,8 @@ fn mount(mounts: &[Mount], target: &Path) -> io::Result<()> {
     let [mount] = mounts else {
         return Err(io::Error::other("the snapshotter is not supported; use overlayfs"));
     };
-    let (source, kind) = (Some(mount.source.as_str()), Some(mount.r#type.as_str()));
+    let source = Some(mount.source.as_str());
+    let kind = Some(mount.r#type.as_str());
     if mount.r#type == "bind" {
         return Ok(nix::mount::mount(source, target, kind, MsFlags::MS_BIND, None::<&str>)?);
     }

@@ -37,7 +37,8 @@ pub(super) fn normalize(root: &Path, check: impl Fn() -> io::Result<()>) -> io::
         // Changing an entry copies it to the upper layer, which must not disturb the listing.
         for entry in fs::read_dir(&directories[index].path)?.collect::<io::Result<Vec<_>>>()? {
             check()?;
-            let (path, metadata) = (entry.path(), entry.metadata()?);
+            let path = entry.path();
+            let metadata = entry.metadata()?;
             let inode = (metadata.dev(), metadata.ino());
             let is_linked = !metadata.is_dir() && metadata.nlink() > 1;
             if let Some(copy) = copies.get(&inode).filter(|_| is_linked) {

@@ -106,7 +106,8 @@ impl Store {
         match self {
             Self::Containerd(store) => Ok(store.name(name, target, labels).await?),
             Self::Local(store) => {
-                let (name, target) = (name.to_owned(), target.clone());
+                let name = name.to_owned();
+                let target = target.clone();
                 store.run(move |store| store.name(name, target, labels.contains_key(PULLED[0]))).await
             }
         }

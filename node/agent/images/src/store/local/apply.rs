@@ -343,7 +343,9 @@ impl Applier<'_> {
     /// The same path without links and `..`.
     fn resolve(&self, path: &Path) -> io::Result<PathBuf> {
         let names = |path: &Path| path.iter().rev().map(OsStr::to_owned).collect::<Vec<_>>();
-        let (mut resolved, mut left, mut links) = (PathBuf::from("/"), names(path), 0);
+        let mut resolved = PathBuf::from("/");
+        let mut left = names(path);
+        let mut links = 0;
         while let Some(name) = left.pop() {
             if matches!(name.as_bytes(), b"/" | b"." | b"..") {
                 resolved = clean(&resolved.join(name));
@@ -365,7 +367,8 @@ impl Applier<'_> {
 
     /// Opens a directory, and creates it and its parents if they are missing, also behind dangling links.
     fn create_directories(&mut self, path: &Path) -> io::Result<Directory> {
-        let (mut missing, mut links) = (vec![path.to_owned()], 0);
+        let mut missing = vec![path.to_owned()];
+        let mut links = 0;
         while let Some(path) = missing.last().cloned() {
             if let Some(directory) = found(self.open(&path))? {
                 missing.pop();

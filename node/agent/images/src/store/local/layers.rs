@@ -83,7 +83,9 @@ impl Layers {
 
     /// Creates an empty writable layer in `dir`, which need not survive a crash of the host. Blocks.
     pub fn scratch_overlay(&self, dir: &Path) -> io::Result<Overlay> {
-        let (upper, work, root) = (dir.join(FILES), dir.join("work"), self.ids.host(0));
+        let upper = dir.join(FILES);
+        let work = dir.join("work");
+        let root = self.ids.host(0);
         fs::create_dir(&upper)?;
         fs::create_dir(&work)?;
         // The overlay's root directory gets these attributes.
@@ -170,8 +172,10 @@ impl Store {
 
     /// Unpacks a layer on top of `below`. Dropping the future stops the work.
     pub(crate) async fn unpack_one(&self, layer: &Layer, below: &str) -> Result<(), UnpackError> {
-        let (store, layer, below, cancelled) =
-            (self.clone(), layer.clone(), below.to_owned(), CancellationToken::new());
+        let store = self.clone();
+        let layer = layer.clone();
+        let below = below.to_owned();
+        let cancelled = CancellationToken::new();
         let _cancel_on_drop = cancelled.clone().drop_guard();
         blocking(move || {
             let fault = |error| UnpackError::Store(store.fault(error));
@@ -275,7 +279,8 @@ impl Store {
 
 /// Keeps the disk writing during `work`, so that the sync after it has little left to wait for.
 fn while_syncing<T>(dir: &Path, work: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
-    let (dir, (working, done)) = (File::open(dir)?, mpsc::channel::<()>());
+    let dir = File::open(dir)?;
+    let (working, done) = mpsc::channel::<()>();
     let syncs = thread::Builder::new().spawn(move || {
         while done.recv_timeout(SYNC_PAUSE) == Err(RecvTimeoutError::Timeout) {
             rustix::fs::syncfs(&dir)?;

@@ -94,7 +94,9 @@ impl Store {
 
     /// The blobs and the top layers of an index or a manifest. Platforms that were not downloaded are skipped.
     fn references(&self, digest: &str) -> io::Result<(BTreeSet<String>, BTreeSet<String>)> {
-        let (mut blobs, mut layers, mut left) = (BTreeSet::new(), BTreeSet::new(), vec![digest.to_owned()]);
+        let mut blobs = BTreeSet::new();
+        let mut layers = BTreeSet::new();
+        let mut left = vec![digest.to_owned()];
         while let Some(digest) = left.pop() {
             if blobs.contains(&digest) {
                 continue;

@@ -50,7 +50,8 @@ impl Writer {
                 Ok(()) | Err(TryLockError::WouldBlock) => return Ok(Opened::Busy),
                 Err(TryLockError::Error(error)) => return Err(error),
             }
-            let (flushed, file) = (file.metadata()?.len(), Arc::new(file));
+            let flushed = file.metadata()?.len();
+            let file = Arc::new(file);
             Ok(Opened::Writer(Self {
                 store: store.clone(),
                 path,
@@ -79,9 +80,11 @@ impl Writer {
     }
 
     pub(crate) async fn flush(&mut self) -> Result<(), ImageError> {
-        let (offset, end) = (self.flushed, self.offset());
-        let (file, path, bytes) =
-            (Arc::clone(&self.file), self.path.clone(), std::mem::take(&mut self.buffer));
+        let offset = self.flushed;
+        let end = self.offset();
+        let file = Arc::clone(&self.file);
+        let path = self.path.clone();
+        let bytes = std::mem::take(&mut self.buffer);
         let mut hash = if offset == 0 {
             Some(Box::new(Digesting::like(&self.expected.digest, ())))
         } else {

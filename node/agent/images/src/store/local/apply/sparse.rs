@@ -54,7 +54,8 @@ impl Map {
             Some(_) => return Err(invalid()),
         };
         let (pairs, []) = numbers.as_chunks::<2>() else { return Err(invalid()) };
-        let (mut parts, mut end) = (Vec::new(), 0);
+        let mut parts = Vec::new();
+        let mut end = 0;
         for &[offset, length] in pairs.iter().chain(&[[size, 0]]) {
             end = offset.checked_add(length).filter(|_| offset >= end).ok_or_else(invalid)?;
             parts.push(offset..end);
@@ -76,7 +77,9 @@ impl Map {
 
 /// Reads the list of version 1.0, which fills whole blocks.
 fn read_list(mut data: impl Read) -> io::Result<Vec<u64>> {
-    let (mut numbers, mut line, mut block) = (Vec::new(), Vec::new(), [0; 512]);
+    let mut numbers = Vec::new();
+    let mut line = Vec::new();
+    let mut block = [0; 512];
     loop {
         data.read_exact(&mut block).map_err(|_| invalid())?;
         for byte in block {
