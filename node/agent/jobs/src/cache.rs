@@ -97,8 +97,9 @@ impl Cache {
         digest: &str,
     ) -> io::Result<(TempPath, u64)> {
         let cache = Arc::clone(self);
-        let (mut file, mut hash, mut size) =
-            (blocking(move || cache.temporary(0)).await?, Context::new(&SHA256), 0);
+        let mut file = blocking(move || cache.temporary(0)).await?;
+        let mut hash = Context::new(&SHA256);
+        let mut size = 0;
         let messages =
             cluster.download(namespace, digest, 0).map_err(|status| io::Error::other(status.message()));
         let mut batches = messages.chunks(BATCH);

@@ -24,7 +24,8 @@ pub(super) fn run(context: Context<'_>, cpus: &Cpus) -> v1::JobResult {
     let mut result = v1::JobResult { status: JobStatus::Exited.into(), ..v1::JobResult::default() };
     let mut scores = Scores::new(context.task);
     if let Err(error) = fill(context, cpus, &mut scores, &mut result) {
-        (result.status, result.error) = (JobStatus::Failed.into(), error.to_string());
+        result.status = JobStatus::Failed.into();
+        result.error = error.to_string();
     }
     if !context.task.cases.is_empty() {
         scores.sum_up(&mut result);
@@ -39,7 +40,8 @@ fn fill<'a>(
     scores: &mut Scores<'a>,
     result: &mut v1::JobResult,
 ) -> io::Result<()> {
-    let (task, (submission, compiled)) = (context.task, context.submission()?);
+    let task = context.task;
+    let (submission, compiled) = context.submission()?;
     result.compile = compiled.map(Box::new);
     if let Some(failed) = result.compile.as_mut().filter(|run| run.status() != CaseStatus::Accepted) {
         cut_text(&mut failed.message, MAX_MESSAGE);
@@ -122,7 +124,8 @@ impl Judge<'_> {
     /// The result is that of the last pass, with the highest measurements of any.
     fn case(&mut self, case: &v1::JobCase) -> io::Result<Judged> {
         let Context { task, inputs, .. } = self.context;
-        let (mut input, mut passes) = (inputs.expose(case.stdin.as_ref())?, v1::JobResult::default());
+        let mut input = inputs.expose(case.stdin.as_ref())?;
+        let mut passes = v1::JobResult::default();
         for pass in 0..task.max_passes() {
             self.checker.iter_mut().chain(&mut self.interactor).for_each(|jury| jury.prepare(case, pass));
             let budget = self.budget.0;
@@ -136,8 +139,10 @@ impl Judge<'_> {
             });
             let Some(next) = ruling.next_input else {
                 verdict::add_peaks(&mut passes);
-                (run.wall_time, run.cpu_time) = (passes.wall_time, passes.cpu_time);
-                (run.status, run.message) = (ruling.status.into(), ruling.message);
+                run.wall_time = passes.wall_time;
+                run.cpu_time = passes.cpu_time;
+                run.status = ruling.status.into();
+                run.message = ruling.message;
                 run.peak_memory_bytes = passes.peak_memory_bytes;
                 self.has_accepted |= scores::passes(&run);
                 cut_text(&mut run.message, MAX_MESSAGE);
@@ -146,7 +151,8 @@ impl Judge<'_> {
             let size = next.metadata()?.len().min(FILES_BYTES);
             let mut copy = inputs.cache.temporary(size)?;
             io::copy(&mut next.take(size), &mut copy)?;
-            (input, self.budget.0) = (inputs.cache.expose(copy.path())?, budget);
+            input = inputs.cache.expose(copy.path())?;
+            self.budget.0 = budget;
         }
         Err(io::Error::other(format!(
             "the validator asks for more passes than the limit of {}",
@@ -218,7 +224,8 @@ impl Judge<'_> {
             let jury = &[input, output, &answer].map(|file| Some(file.as_fd()));
             checker.program.run(Streams { jury, ..Streams::reading(output.as_fd()) })
         };
-        let (run, mut start) = (run_on(output)?, Vec::new());
+        let run = run_on(output)?;
+        let mut start = Vec::new();
         output.rewind()?;
         output.take(jury::KEPT as u64).read_to_end(&mut start)?;
         let comment = run.0.clone();

@@ -71,7 +71,8 @@ impl Command {
             ..v1::StartTask::default()
         };
         let [mut stdout, mut stderr] = [(); 2].map(|()| Capture::new(job.output_limit as usize, None));
-        let (mut output_bytes, exceeded) = (0, CancellationToken::new());
+        let mut output_bytes = 0;
+        let exceeded = CancellationToken::new();
 
         let channel = Channel::from_parts(self.checks, files).map_err(|error| error.to_string())?;
         let mut meter =

@@ -25,7 +25,8 @@ pub(super) struct Rules {
 
 impl Rules {
     pub(super) fn of(task: &v1::JobTask, case: &v1::JobCase) -> io::Result<Self> {
-        let (comparison, mut flags) = (task.comparison(), case.checker_args.iter());
+        let comparison = task.comparison();
+        let mut flags = case.checker_args.iter();
         let mut rules = Self {
             comparison,
             ignores_case: task.ignore_case || comparison == Comparison::Icpc,
@@ -74,7 +75,8 @@ impl Rules {
 }
 
 fn by_lines(rules: Rules, expected: &mut dyn BufRead, found: &mut dyn BufRead) -> io::Result<Option<String>> {
-    let (mut line, is_exact) = (1_u64, rules.comparison == Comparison::Exact);
+    let mut line = 1_u64;
+    let is_exact = rules.comparison == Comparison::Exact;
     loop {
         let pairs = expected.fill_buf()?.iter().zip(found.fill_buf()?);
         let same = pairs
@@ -102,7 +104,9 @@ fn by_tokens(
     expected: &mut dyn BufRead,
     found: &mut dyn BufRead,
 ) -> io::Result<Option<String>> {
-    let (mut wanted, mut given, mut number) = (Vec::new(), Vec::new(), 0_u64);
+    let mut wanted = Vec::new();
+    let mut given = Vec::new();
+    let mut number = 0_u64;
     loop {
         let is_new = wanted.len() < MAX_TOKEN;
         number += u64::from(is_new);
@@ -129,7 +133,8 @@ fn by_tokens(
 fn skip_same_space(rules: Rules, expected: &mut dyn BufRead, found: &mut dyn BufRead) -> io::Result<bool> {
     loop {
         let space = |text: &[u8]| text.first().copied().filter(|byte| rules.is_space(*byte));
-        let (wanted, given) = (space(expected.fill_buf()?), space(found.fill_buf()?));
+        let wanted = space(expected.fill_buf()?);
+        let given = space(found.fill_buf()?);
         if wanted.is_none() || wanted != given {
             return Ok(wanted == given);
         }

@@ -29,7 +29,8 @@ pub(super) fn start<'a>(
     if program.compile.is_none() {
         return compile(context, role, program);
     }
-    let (entry, mut own) = (inputs.cache.entry(&inputs.namespace, &key(context, program)?), None);
+    let entry = inputs.cache.entry(&inputs.namespace, &key(context, program)?);
+    let mut own = None;
     let saved = block_on(cancelled.run_until_cancelled(entry.get_or_try_init(async || {
         let runner = own.insert(compile(context, role, program)?);
         let archive = inputs.cache.temporary(SAVED_BYTES)?;
@@ -64,8 +65,8 @@ fn compile<'a>(context: Context<'a>, role: &str, program: &v1::JobProgram) -> io
 fn key(context: Context<'_>, program: &v1::JobProgram) -> io::Result<String> {
     let mut source = v1::JobProgram { compile: program.compile.clone(), ..v1::JobProgram::default() };
     for file in &program.files {
-        let (mut content, mut hash) =
-            (context.inputs.read(&content_of(file))?, aws_lc_rs::digest::Context::new(&SHA256));
+        let mut content = context.inputs.read(&content_of(file))?;
+        let mut hash = aws_lc_rs::digest::Context::new(&SHA256);
         while let part @ [_, ..] = content.fill_buf()? {
             let length = part.len();
             hash.update(part);

@@ -33,7 +33,8 @@ pub(super) struct Cpu {
 impl Cpus {
     /// Takes the isolated CPUs that the agent's cpuset allows, or else the agent's own. Blocks.
     pub(super) fn find() -> Self {
-        let (this, mut isolated) = (Pid::from_raw(0), CpuSet::new());
+        let this = Pid::from_raw(0);
+        let mut isolated = CpuSet::new();
         let own = sched_getaffinity(this);
         let listed = parse_list(&std::fs::read_to_string(ISOLATED).unwrap_or_default());
         // The kernel keeps only the allowed ones, and fails if there are none.
@@ -93,7 +94,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn sleepers_delay_another_namespace_by_one_turn() {
         assert_eq!((parse_list("1,4-6\n"), parse_list("\n")), (vec![1, 4, 5, 6], vec![]));
-        let (cpus, began) = (&Cpus::of(vec![7]), tokio::time::Instant::now());
+        let cpus = &Cpus::of(vec![7]);
+        let began = tokio::time::Instant::now();
         let take = |namespace| async move {
             (cpus.take_if(true, namespace).await.unwrap(), began.elapsed().as_secs())
         };

@@ -53,7 +53,8 @@ impl Files<'_> {
     }
 
     async fn write_all(&mut self, inputs: &Arc<Inputs>) -> Result<Option<String>, TunnelFailure> {
-        let (job, stdin) = (self.job, stdin_of(self.job));
+        let job = self.job;
+        let stdin = stdin_of(self.job);
         let probe =
             self.connect().await?.start(&Task::ListProcesses(v1::ListProcessesTask {}).into()).await?;
         let is_current = probe.started.applies_job_setup;

@@ -124,7 +124,8 @@ impl Inputs {
                 data.content.chunks(CHUNK_BYTES).map(|part| Ok(data.content.slice_ref(part))).collect();
             return stream::iter(parts).boxed();
         }
-        let (inputs, data) = (Arc::clone(self), data.clone());
+        let inputs = Arc::clone(self);
+        let data = data.clone();
         let next = move |mut reader: Box<dyn BufRead + Send>| {
             blocking(move || {
                 let mut part = Vec::new();

@@ -30,16 +30,19 @@ pub(super) fn interact(
     spool: Option<&NamedTempFile>,
     works: impl FnOnce() -> io::Result<bool>,
 ) -> io::Result<(Finished, Option<Ruling>)> {
-    let (stop, most) = (&CancellationToken::new(), submission.run.limits.output.unwrap_or(u64::MAX));
+    let stop = &CancellationToken::new();
+    let most = submission.run.limits.output.unwrap_or(u64::MAX);
     let status = |finished: &io::Result<Finished>| finished.as_ref().ok().map(|(run, _)| run.status());
-    let ((questions, to_submission), (answers, to_interactor), (ending, ended)) =
-        (pipe()?, pipe()?, channel::<()>());
+    let (questions, to_submission) = pipe()?;
+    let (answers, to_interactor) = pipe()?;
+    let (ending, ended) = channel::<()>();
     for pipe in [&questions, &answers] {
         let _ = fcntl(pipe, FcntlArg::F_SETPIPE_SZ(PIPE_BYTES));
     }
     // The interactor sees the end of its input only when this is dropped, so it cannot reject a crash as a wrong answer.
     let held = to_interactor.try_clone()?;
-    let (of_submission, of_interactor) = (&Delay::default(), &Delay::default());
+    let of_submission = &Delay::default();
+    let of_interactor = &Delay::default();
     let judge = move || {
         let judged = interactor.program.run(Streams {
             stdin: answers.as_fd(),
@@ -66,7 +69,8 @@ pub(super) fn interact(
             ..Streams::reading(questions.as_fd())
         });
         if status(&submitted) == Some(CaseStatus::RuntimeError) {
-            let (crashed, before) = (Instant::now(), of_interactor.get().unwrap_or_default());
+            let crashed = Instant::now();
+            let before = of_interactor.get().unwrap_or_default();
             let has_time =
                 || of_interactor.get().is_none_or(|delay| crashed.elapsed() + before < GRACE + delay);
             while ended.recv_timeout(GRACE / 5) == Err(RecvTimeoutError::Timeout) && has_time() {}

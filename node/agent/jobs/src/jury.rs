@@ -64,7 +64,8 @@ impl<'a> Jury<'a> {
 
     /// Sets up the runs for one pass of a case.
     pub(super) fn prepare(&mut self, case: &v1::JobCase, pass: u32) {
-        let ([input, output, answer], style) = (JURY_PATHS, self.spec.style());
+        let [input, output, answer] = JURY_PATHS;
+        let style = self.spec.style();
         let paths = match style {
             CheckerStyle::Unspecified | CheckerStyle::Testlib => [input, output, answer],
             CheckerStyle::Icpc => [input, answer, FEEDBACK],

@@ -77,7 +77,8 @@ pub struct Jobs {
 
 impl Jobs {
     pub async fn open(config: &AgentConfig, cluster: ClusterClient) -> Self {
-        let (dir, reserve) = (config.data_dir.clone(), config.volumes.disk_reserve);
+        let dir = config.data_dir.clone();
+        let reserve = config.volumes.disk_reserve;
         blocking(move || Self { cluster, cache: Cache::open(&dir, reserve).into() }).await
     }
 
@@ -95,7 +96,8 @@ impl Jobs {
         task: v1::JobTask,
         publish: watch::Sender<Option<v1::TaskResult>>,
     ) {
-        let (sandbox_id, is_plain) = (&sandbox.sandbox_id, task.run_memory_limit == 0);
+        let sandbox_id = &sandbox.sandbox_id;
+        let is_plain = task.run_memory_limit == 0;
         let result = self.boxed_run_once(runtime, sandbox, task).await;
         let may_be_running = is_plain && result.as_ref().is_ok_and(|result| result.exit_code.is_none());
         let job = Some(result.unwrap_or_else(failed));
@@ -161,9 +163,11 @@ impl Jobs {
 
     /// After an error, the command was not started.
     async fn run_in_shim(&self, files: &mut Files<'_>, dir: &Path, lock: File) -> Result<Ran, String> {
-        let (runtime, sandbox, task) = (files.runtime, files.sandbox, files.job);
-        let (id, cannot_reach) =
-            (&sandbox.sandbox_id, |error| format!("cannot reach the shim of jobs: {error}"));
+        let runtime = files.runtime;
+        let sandbox = files.sandbox;
+        let task = files.job;
+        let id = &sandbox.sandbox_id;
+        let cannot_reach = |error| format!("cannot reach the shim of jobs: {error}");
         let Some(guards) = runtime.guards() else {
             return Ok(Ran { result: Some(runtime.run_job(id, task, lock).await?), working_dir: None });
         };
@@ -178,12 +182,14 @@ impl Jobs {
             (Work::Command(Box::new(command)), open)
         } else {
             // The shim cannot evict blobs. It reports a lack of space if a case needs that.
-            let (cache, bytes) = (Arc::clone(&self.cache), task.max_output);
+            let cache = Arc::clone(&self.cache);
+            let bytes = task.max_output;
             let _ = blocking(move || cache.require_space(bytes)).await;
             (Work::Cases(Box::new(runtime.runners(id, &task.user).await?)), Vec::new())
         };
         open.push(lock.into());
-        let (blobs, reserve) = (inputs.blobs(), self.cache.reserve);
+        let blobs = inputs.blobs();
+        let reserve = self.cache.reserve;
         let order = Order { sandbox: sandbox.clone(), dir: dir.to_owned(), liveness, blobs, reserve, work };
         let (_, mut socket) = guards.job_shim.connect().await.map_err(cannot_reach)?;
         message::send(&mut socket, &order, task, open).await.map_err(cannot_reach)?;

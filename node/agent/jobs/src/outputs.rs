@@ -81,7 +81,8 @@ impl Budget {
 /// A copy releases the memory of the rest.
 fn cut(data: &mut Bytes, is_truncated: &mut bool, limit: usize) {
     if data.len() > limit {
-        (*data, *is_truncated) = (Bytes::copy_from_slice(&data[..limit]), true);
+        *data = Bytes::copy_from_slice(&data[..limit]);
+        *is_truncated = true;
     }
 }
 

@@ -115,7 +115,8 @@ pub(super) fn tool_limits(time: Option<prost_types::Duration>, memory: u64, outp
 
 impl Program<'_> {
     pub(super) fn run(&self, streams: Streams<'_>) -> io::Result<Finished> {
-        let ((output, to_output), (errors, to_errors)) = (pipe()?, pipe()?);
+        let (output, to_output) = pipe()?;
+        let (errors, to_errors) = pipe()?;
         let mut run = Run { is_interactive: streams.stdout.is_some(), ..self.run.clone() };
         let kept = if run.is_interactive { 0 } else { self.kept };
         let direct = streams.spool.filter(|file| can_write_directly(&run, file));
@@ -138,7 +139,8 @@ impl Program<'_> {
         }
         let file = direct.map(NamedTempFile::as_file);
         let spool = streams.spool.filter(|_| file.is_none()).map(NamedTempFile::as_file);
-        let (mut stdout, mut stderr) = (Capture::new(kept, spool), Capture::new(self.kept, None));
+        let mut stdout = Capture::new(kept, spool);
+        let mut stderr = Capture::new(self.kept, None);
         let outputs = Outputs { pipes: [(output, &mut stdout), (errors, &mut stderr)], file };
         run.collect.extend((!run.output_file.is_empty()).then(|| run.output_file.clone()));
         let (mut measured, mut collected) =

@@ -20,7 +20,8 @@ impl Record {
     }
 
     pub(super) async fn store(&self, result: &impl Message) -> Result<(), String> {
-        let (path, content) = (self.0.clone(), result.encode_to_vec());
+        let path = self.0.clone();
+        let content = result.encode_to_vec();
         let stored = blocking(move || files::replace(&path, &content, Durability::UntilReboot)).await;
         stored.map_err(|fault| with_causes(&fault))
     }

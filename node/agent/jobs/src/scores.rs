@@ -109,7 +109,8 @@ impl<'a> Scores<'a> {
     /// What a case is worth, if the job says so.
     fn points(&self, case: &v1::JobCase) -> Option<f64> {
         case.points.or_else(|| {
-            let (group, all) = (self.group_of(case)?, self.task.cases.iter());
+            let group = self.group_of(case)?;
+            let all = self.task.cases.iter();
             let is_shared = group.scoring() == GroupScoring::Sum;
             Some(
                 group.points?
@@ -167,7 +168,8 @@ mod tests {
             (None, PartiallyAccepted, Award::Points(100.0), (PartiallyAccepted, 100.0)),
             (None, Accepted, Award::Points(3.0), (Accepted, 3.0)),
         ] {
-            let (task, case) = (v1::JobTask::default(), v1::JobCase { points, ..Default::default() });
+            let task = v1::JobTask::default();
+            let case = v1::JobCase { points, ..Default::default() };
             let mut run = v1::CaseResult { status: status.into(), ..Default::default() };
             Scores::new(&task).record(&case, &mut run, Some(award));
             assert_eq!((run.status(), run.score.unwrap()), expected);
@@ -177,13 +179,15 @@ mod tests {
     #[test]
     fn shared_points_add_up_exactly() {
         for count in [3, 7, 999] {
-            let (name, scoring) = ("all".to_owned(), GroupScoring::Sum.into());
+            let name = "all".to_owned();
+            let scoring = GroupScoring::Sum.into();
             let task = v1::JobTask {
                 cases: vec![v1::JobCase { group: name.clone(), ..Default::default() }; count],
                 groups: vec![v1::CaseGroup { name, scoring, points: Some(100.0), ..Default::default() }],
                 ..Default::default()
             };
-            let (mut scores, mut run) = (Scores::new(&task), skipped());
+            let mut scores = Scores::new(&task);
+            let mut run = skipped();
             run.set_status(Accepted);
             scores.record(&task.cases[0], &mut run, Some(Award::Share(1.0)));
             let mut result = v1::JobResult { cases: vec![run; count], ..Default::default() };

@@ -80,7 +80,8 @@ pub async fn serve(data_dir: PathBuf) -> io::Result<()> {
 impl Shim {
     async fn handle(self: Arc<Self>, mut socket: UnixStream) -> io::Result<()> {
         let (order, task, mut files): (Order, _, _) = message::receive(&mut socket).await?;
-        let (_lock, liveness) = (files.pop(), order.liveness.clone());
+        let _lock = files.pop();
+        let liveness = order.liveness.clone();
         let ran = tokio::select! {
             ran = Box::pin(self.run(order, task, files)) => ran,
             () = async { liveness.until_ended().await; tokio::time::sleep(END_GRACE).await } => {
@@ -99,7 +100,8 @@ impl Shim {
         files: Vec<OwnedFd>,
     ) -> Result<Ran, String> {
         let Order { sandbox, dir, blobs, reserve, work, .. } = order;
-        let (shim, namespace) = (Arc::clone(&self), sandbox.namespace.clone());
+        let shim = Arc::clone(&self);
+        let namespace = sandbox.namespace.clone();
         let linked = blocking(move || {
             let cache = shim.cache.get_or_init(|| Cache::open(&shim.dir, reserve).into());
             Inputs::link(Arc::clone(cache), namespace, blobs)
@@ -108,7 +110,8 @@ impl Shim {
         let (working_dir, result) = match work {
             Work::Command(command) => {
                 let cpu = self.cpus.take_if(task.pin_cpu, &sandbox.namespace).await;
-                let (inputs, number) = (Arc::new(inputs), cpu.as_ref().map(|cpu| cpu.number));
+                let inputs = Arc::new(inputs);
+                let number = cpu.as_ref().map(|cpu| cpu.number);
                 let working_dir = Some(command.working_dir.clone());
                 let run = Box::pin(command.run(&sandbox, &task, &inputs, files, number));
                 let result = run_recorded(&dir, working_dir.clone(), run).await?;
@@ -131,7 +134,8 @@ impl Shim {
         runners: Runners,
         inputs: Inputs,
     ) -> Result<v1::JobResult, String> {
-        let ((sender, result), cancelled) = (oneshot::channel(), CancellationToken::new());
+        let (sender, result) = oneshot::channel();
+        let cancelled = CancellationToken::new();
         let _cancel_on_drop = cancelled.clone().drop_guard();
         let judge = move || {
             let context = Context { task: &task, runners: &runners, inputs: &inputs, cancelled: &cancelled };
