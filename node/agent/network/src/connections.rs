@@ -64,7 +64,8 @@ impl Networks {
         let mut snapshot = self.connections.lock().await;
         if snapshot.taken.is_none_or(|taken| taken < asked) {
             sleep_until(snapshot.taken.map_or(asked, |taken| taken + READ_INTERVAL)).await;
-            let (taken, hub) = (Some(Instant::now()), self.hub.path.clone());
+            let taken = Some(Instant::now());
+            let hub = self.hub.path.clone();
             *snapshot = Snapshot { taken, ..netns::on_a_thread(move || Snapshot::read(&hub)).await? };
         }
         let address = self.addresses().of(&sandbox.sandbox_id);

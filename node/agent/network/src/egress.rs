@@ -208,7 +208,8 @@ impl Networks {
         plan: &EgressPlan,
         proxies_web: bool,
     ) -> Result<(), NetworkFault> {
-        let (path, stored) = (self.dir.join(id).join(PLAN_FILE), Arc::clone(&plan.stored));
+        let path = self.dir.join(id).join(PLAN_FILE);
+        let stored = Arc::clone(&plan.stored);
         blocking(move || files::replace(&path, &stored, Durability::UntilReboot)).await?;
         let set = Box::pin(self.proxied.proxies.lock().await.set(id, address, plan, proxies_web)).await;
         set.map_err(NetworkFault::of("cannot start the egress proxy"))

@@ -182,7 +182,9 @@ fn firewalld(change: &str) -> String {
 impl Table {
     /// The rules that accept packets in `chain`, and in the chains that it leads to.
     fn accepting<'a>(&'a self, chain: &'a str) -> Vec<&'a Rule> {
-        let (mut chains, mut next, mut found) = (vec![chain], 0, Vec::new());
+        let mut chains = vec![chain];
+        let mut next = 0;
+        let mut found = Vec::new();
         while let Some(&name) = chains.get(next) {
             next += 1;
             for rule in self.chains.get(name).into_iter().flatten() {
@@ -263,7 +265,8 @@ impl Rule {
 }
 
 fn parse_nft(listing: &str) -> Vec<Table> {
-    let (mut tables, mut chain) = (Vec::<Table>::new(), None);
+    let mut tables = Vec::<Table>::new();
+    let mut chain = None;
     for line in listing.lines() {
         let rule = Rule::new(line);
         match rule.0.as_slice() {

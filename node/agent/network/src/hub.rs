@@ -118,7 +118,8 @@ impl Hub {
         alias: &str,
     ) -> io::Result<()> {
         let bridge = File::open(&self.path)?;
-        let (outside, gateway) = (plan::link_name(address), plan::gateway(self.subnet));
+        let outside = plan::link_name(address);
+        let gateway = plan::gateway(self.subnet);
         let routes = &self.routes();
         let connect = || {
             netns::enter_open(own).and_then(|()| links::connect(&bridge, &outside, address, gateway, routes))

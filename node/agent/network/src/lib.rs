@@ -199,7 +199,8 @@ impl Networks {
         }
         let dir = data_dir.join("network");
         let mut addresses = Addresses::new(config.subnet);
-        let (networks, boot) = (dir.clone(), boot_id.to_owned());
+        let networks = dir.clone();
+        let boot = boot_id.to_owned();
         let records = blocking(move || -> Result<_, FileFault> {
             files::create_private_directory(&networks)?;
             let mut records = Vec::new();
@@ -231,7 +232,8 @@ impl Networks {
             dns_relay: DnsRelay::new(program, data_dir),
         };
         let proxied = egress::Proxied::new(proxy::Proxies::open(program, data_dir, hub.clone()).await?);
-        let (tasks, released) = (TaskTracker::new(), CancellationToken::new());
+        let tasks = TaskTracker::new();
+        let released = CancellationToken::new();
         if config.nat {
             tasks.spawn(released.clone().run_until_cancelled_owned(proxied.keep_pinging()));
         }
@@ -428,7 +430,8 @@ impl Networks {
             write_record(&dir.join("network.json"), &record, Durability::UntilReboot)
         };
         blocking(write).await.map_err(|fault| format!("{fault}: {}", fault.source))?;
-        (place.attached, place.generation) = (true, Some(spec.generation));
+        place.attached = true;
+        place.generation = Some(spec.generation);
         self.proxied.clear_log(id);
         place.was_linked = spare.is_some();
         let links_now = self.has_spares && !filtered && spec.first_egress_plan().is_none();
@@ -440,7 +443,8 @@ impl Networks {
                 named.await.map_err(|error| format!("cannot create the sandbox's network: {error}"))?;
             }
             (None, Some(_)) if spec.nesting() && !self.has_guests => {
-                let (program, ids) = (self.program.clone(), self.ids);
+                let program = self.program.clone();
+                let ids = self.ids;
                 self.set_up(spec, move |path| namespaces::create(&program, path, ids)).await?;
             }
             (None, Some(path)) if let Some(address) = address.filter(|_| links_now) => {
@@ -471,7 +475,8 @@ impl Networks {
         spec: &SandboxSpec,
         enter: impl FnOnce(&Path) -> io::Result<()> + Send + 'static,
     ) -> Result<(), String> {
-        let (named, ids) = (netns::path(&self.names.of_sandbox(&spec.sandbox_id)), self.ids.of(spec));
+        let named = netns::path(&self.names.of_sandbox(&spec.sandbox_id));
+        let ids = self.ids.of(spec);
         let made = self.change_networks("cannot create the sandbox's network", move || {
             enter(&named)?;
             hub::configure_sandbox(ids)
@@ -492,7 +497,9 @@ impl Networks {
             self.prepare_egress(id, address, plan, proxies_web).await?;
         }
         let policy = self.planned(spec).is_filtered.then(|| plan.unwrap_or_default().policy);
-        let (own, hub, alias) = (netns::path(&self.names.of_sandbox(id)), self.hub.clone(), id.clone());
+        let own = netns::path(&self.names.of_sandbox(id));
+        let hub = self.hub.clone();
+        let alias = id.clone();
         let filter = policy.clone().map(|policy| port_filter::Filter { policy, proxies_web });
         self.change_networks(FAILURE, move || {
             hub.plug_in(&File::open(own)?, address, filter.as_ref(), &alias)
@@ -530,10 +537,12 @@ impl Networks {
         }
         let dir = self.dir.join(id);
         let own = netns::path(&self.names.of_sandbox(id));
-        let (looked, named) = (dir.clone(), own.clone());
+        let looked = dir.clone();
+        let named = own.clone();
         if blocking(move || looked.exists() || netns::is_named(&named)).await {
             Files::new(&dir, &self.program).end().await?;
-            let (hub, address) = (self.hub.path.clone(), self.addresses().of(id));
+            let hub = self.hub.path.clone();
+            let address = self.addresses().of(id);
             let record = dir.join("network.json");
             if let Some(address) = address {
                 self.proxied.remove(id, address).await;
@@ -558,7 +567,8 @@ impl Networks {
             blocking(move || files::remove(&dir)).await?;
         }
         self.addresses().release(id);
-        (place.attached, place.is_connected) = (false, false);
+        place.attached = false;
+        place.is_connected = false;
         Ok(())
     }
 }

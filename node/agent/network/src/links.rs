@@ -136,7 +136,8 @@ pub(super) fn routes_except(is_excluded: impl Fn(&str) -> bool) -> io::Result<Ve
         let all = RouteMessageBuilder::<Ipv4Addr>::new().build();
         let mut routes = Box::pin(kernel.route().get(all).execute());
         while let Some(route) = routes.try_next().await? {
-            let (mut destination, mut by) = (Ipv4Addr::UNSPECIFIED, "");
+            let mut destination = Ipv4Addr::UNSPECIFIED;
+            let mut by = "";
             for attribute in &route.attributes {
                 match attribute {
                     RouteAttribute::Destination(RouteAddress::Inet(address)) => destination = *address,
@@ -158,7 +159,8 @@ pub(super) fn routes_except(is_excluded: impl Fn(&str) -> bool) -> io::Result<Ve
 /// `ip link` shows `alias` next to it.
 pub(super) fn plug_in(name: &str, alias: &str) -> io::Result<()> {
     talk(async |kernel| {
-        let (bridge, port) = (index(BRIDGE)?, index(name)?);
+        let bridge = index(BRIDGE)?;
+        let port = index(name)?;
         let plugged = LinkUnspec::new_with_index(port).alias(alias).controller(bridge).build();
         kernel.link().change(plugged).execute().await?;
         kernel.link().set_port(LinkBridgePort::new(port).isolated(true).build()).execute().await?;

@@ -57,8 +57,8 @@ impl Nat {
     /// The links of sandboxes have an MTU of 1500, and some networks drop larger packets than the host's MTU without an
     /// ICMP message. The TCP segment size is therefore lowered to what each connection's route allows.
     pub(super) fn translate(&self, uplink: &str, subnet: Ipv4Net) -> io::Result<()> {
-        let (name_servers, allowed) =
-            (self.name_servers(uplink), self.allowed(uplink, "ct original ip daddr"));
+        let name_servers = self.name_servers(uplink);
+        let allowed = self.allowed(uplink, "ct original ip daddr");
         let diverted_queries = format!(
             "iifname \"{uplink}\" ct original ip daddr {{ {} }} meta l4proto {{ tcp, udp }} ct original proto-dst 53 accept",
             list(&self.dns)
@@ -112,7 +112,8 @@ impl Nat {
             .map(|(first, prefix)| Ipv4Net::new_assert(first.into(), prefix));
         let blocked =
             list(&Ipv4Net::aggregate(&host.iter().copied().map(Ipv4Net::from).chain(special).collect()));
-        let (name_servers, dns) = (self.name_servers("bridge"), list(&self.dns));
+        let name_servers = self.name_servers("bridge");
+        let dns = list(&self.dns);
         let rules = format!(
             "chain forward {{
                 type filter hook forward priority filter;

@@ -211,7 +211,8 @@ mod tests {
 
     #[test]
     fn an_agent_knows_its_own_namespaces() {
-        let (ours, theirs) = (Names::new("/a".as_ref()), Names::new("/b".as_ref()));
+        let ours = Names::new("/a".as_ref());
+        let theirs = Names::new("/b".as_ref());
         let name = ours.of_sandbox("web-1");
         assert_eq!((ours.sandbox(&name), theirs.sandbox(&name)), (Some("web-1"), None));
         assert_eq!(ours.sandbox(ours.hub()), None);

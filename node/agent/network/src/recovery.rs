@@ -13,7 +13,8 @@ use super::{NetworkFault, Networks, Place, Record, ids};
 impl Networks {
     /// The sandboxes that have a network on this host, including unknown ones.
     pub async fn found(&self) -> Result<BTreeSet<String>, NetworkFault> {
-        let (dir, names) = (self.dir.clone(), self.names.clone());
+        let dir = self.dir.clone();
+        let names = self.names.clone();
         blocking(move || {
             let named = netns::list(names.hub())
                 .map_err(NetworkFault::of(format!("cannot list the namespaces in {}", netns::DIRECTORY)))?;
@@ -107,7 +108,8 @@ impl Networks {
         let path = dir.join("network.json");
         let read = path.clone();
         let record = blocking(move || read_record::<Record>(&read)).await;
-        (place.attached, place.is_connected) = (true, true);
+        place.attached = true;
+        place.is_connected = true;
         if record.map_err(FileFault::of("read", &path))?.is_some_and(|record| record.published) {
             let files = Files::new(&dir, &self.program);
             place.supervisor = Some(Supervisor::new(id, files, &self.released, &self.tasks));

@@ -48,7 +48,9 @@ impl Networks {
         alias: &str,
         name: impl FnOnce() -> io::Result<()> + Send + 'static,
     ) -> Result<File, NetworkFault> {
-        let (hub, ids, alias) = (self.hub.clone(), self.ids, alias.to_owned());
+        let hub = self.hub.clone();
+        let ids = self.ids;
+        let alias = alias.to_owned();
         let created = self.change_networks("cannot create the sandbox's network", move || {
             let namespace = netns::create_unnamed()?;
             name()?;

@@ -138,7 +138,8 @@ impl Proxies {
     }
 
     async fn read_log(&mut self, request: &Request) -> Option<v1::EgressLog> {
-        let (merged, (mut found, _)) = (Log::default(), self.ask_all(request, &Sandboxes::default()).await);
+        let merged = Log::default();
+        let (mut found, _) = self.ask_all(request, &Sandboxes::default()).await;
         found.all.pop_first()?.1.logs.into_iter().for_each(|log| merged.merge(log));
         Some(merged.read())
     }
@@ -171,7 +172,8 @@ impl Proxies {
 
     /// Merges the responses. The newest proxy's counts, but logs add up.
     async fn ask_all(&mut self, request: &Request, sandboxes: &Sandboxes) -> (Sandboxes, Vec<OwnedFd>) {
-        let (mut merged, mut listeners) = (Sandboxes::default(), Vec::new());
+        let mut merged = Sandboxes::default();
+        let mut listeners = Vec::new();
         for process in self.running.clone() {
             let Ok((found, files)) = self.ask(process, request, sandboxes, Vec::new()).await else {
                 continue;

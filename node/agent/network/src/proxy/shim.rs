@@ -41,7 +41,9 @@ struct Shim {
 }
 
 pub(crate) async fn serve() -> io::Result<()> {
-    let (listener, mut shim, mut heard) = (listener()?, Shim::default(), Instant::now());
+    let listener = listener()?;
+    let mut shim = Shim::default();
+    let mut heard = Instant::now();
     while !shim.is_finished {
         let served = async { shim.respond(accept(&listener).await).await };
         match timeout(WITHOUT_AGENT.saturating_sub(heard.elapsed()), served).await {
