@@ -47,8 +47,8 @@ impl Duplex {
             }
             (Some(socket), None, _) => TcpStream::from_std(socket.into()).map(Self::Tcp),
             (Some(reader), Some(writer), Some(held)) => {
-                let (reader, writer) =
-                    (pipe::Receiver::from_owned_fd(reader)?, pipe::Sender::from_owned_fd(writer)?);
+                let reader = pipe::Receiver::from_owned_fd(reader)?;
+                let writer = pipe::Sender::from_owned_fd(writer)?;
                 Ok(Self::Relay { reader, writer: Some(writer), held })
             }
             _ => Err(io::Error::other("the connection did not arrive; the open file limit may be reached")),

@@ -41,7 +41,8 @@ pub struct History {
 impl Histories {
     /// Starts or ends a history, according to the sandbox's phase.
     pub fn observe(&self, sandbox: &Sandbox) {
-        let (sandbox_id, generation) = (&sandbox.order.spec.sandbox_id, sandbox.order.spec.generation);
+        let sandbox_id = &sandbox.order.spec.sandbox_id;
+        let generation = sandbox.order.spec.generation;
         if sandbox.phase != Phase::Running {
             self.remove(sandbox_id);
         } else if self.get(sandbox_id).is_none_or(|history| history.generation != generation) {

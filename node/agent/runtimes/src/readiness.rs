@@ -128,7 +128,8 @@ async fn run_without_supervisor(
     let Exec { mut stdout, stderr, requests, end, .. } =
         started.map_err(|error| format!("cannot run {}: {error}", command.join(" ")))?;
     let mut stderr = stderr.unwrap_or_else(|| Box::new(tokio::io::empty()));
-    let (mut nowhere, mut nowhere_else) = (tokio::io::sink(), tokio::io::sink());
+    let mut nowhere = tokio::io::sink();
+    let mut nowhere_else = tokio::io::sink();
     let reading = async {
         // The output is discarded, so a read error does not matter.
         let _ = tokio::join!(copy(&mut stdout, &mut nowhere), copy(&mut stderr, &mut nowhere_else));
@@ -224,7 +225,9 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let http = Check::Http { port: listener.local_addr().unwrap().port(), path: path.into() };
         let probe = Probe { timeout: limit, failure_threshold: 1, ..probe(http) };
-        let (runtime, spec, mut request) = (runtime(), SandboxSpec::default(), String::new());
+        let runtime = runtime();
+        let spec = SandboxSpec::default();
+        let mut request = String::new();
         let server = async {
             let (mut stream, _) = listener.accept().await.unwrap();
             let mut reader = BufReader::new(&mut stream);
@@ -307,7 +310,8 @@ mod tests {
     #[tokio::test]
     async fn a_probe_retries_until_success_or_the_failure_threshold() {
         let run = async |probe: Probe, until: Option<BootTime>| {
-            let (tries, mut reported) = (AtomicU32::new(0), Vec::new());
+            let tries = AtomicU32::new(0);
+            let mut reported = Vec::new();
             let third_time = || async {
                 let tries = tries.fetch_add(1, Ordering::Relaxed) + 1;
                 if tries < 3 { Err(format!("try {tries}")) } else { Ok(()) }

@@ -125,7 +125,9 @@ impl Usage {
     {
         let interval = sample_interval(idle_timeout);
         let mut tunnels = self.tunnels.subscribe();
-        let (mut last_use, mut was_idle, mut sampler) = (Instant::now(), false, Sampler::default());
+        let mut last_use = Instant::now();
+        let mut was_idle = false;
+        let mut sampler = Sampler::default();
         loop {
             let is_open = *tunnels.borrow_and_update() > 0;
             // The decision is as of this moment, so that the sample covers the whole timeout.
@@ -202,7 +204,8 @@ mod tests {
         connections: Option<&Mutex<BTreeSet<Connection>>>,
         script: impl Future<Output = ()>,
     ) -> Vec<(u64, bool)> {
-        let (begun, reports) = (Instant::now(), Mutex::new(Vec::new()));
+        let begun = Instant::now();
+        let reports = Mutex::new(Vec::new());
         let connections = connections.map(|all| move || std::future::ready(Ok(all.lock().clone())));
         let report = |idle| {
             reports.lock().push((begun.elapsed().as_secs(), idle));

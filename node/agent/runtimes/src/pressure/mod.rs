@@ -95,7 +95,8 @@ impl Gauge {
 
     /// Measures a sandbox. Its volumes are its reservation on the disk, and cannot be exceeded, so they are left out.
     pub async fn demand(&self, runtime: &dyn Measurement, sandbox: &SandboxSpec, has_exited: bool) -> Demand {
-        let (id, group) = (&sandbox.sandbox_id, self.group(sandbox));
+        let id = &sandbox.sandbox_id;
+        let group = self.group(sandbox);
         if self.resource != Resource::Memory {
             let holders = group.zip(self.place.clone());
             let unlinked =

@@ -146,7 +146,8 @@ impl Resource {
 
     /// The status reason of a victim.
     pub fn reason(self, Demand { used, reserved, .. }: Demand) -> String {
-        let (size, name) = (used.div_ceil(MIB), self.name());
+        let size = used.div_ceil(MIB);
+        let name = self.name();
         let what = match self {
             Self::Memory if reserved == 0 => format!("{size} MiB without a reservation; set --memory"),
             Self::Memory => format!("{size} MiB with {} MiB reserved; raise --memory", reserved / MIB),

@@ -155,7 +155,8 @@ pub struct Recovered {
 impl Recovered {
     /// A sandbox that ended while no agent was running.
     pub fn exited(order: Order, ended: &Ended) -> Self {
-        let (exit_code, reason) = (ended.exit_code, ended.status_reason(&order.spec));
+        let exit_code = ended.exit_code;
+        let reason = ended.status_reason(&order.spec);
         let phase = Phase::Exited { exit_code, reason, saved_memory: ended.memory_to_resume() };
         Self { order, phase, expired: ended.expired, lease_over: ended.lease_over }
     }

@@ -32,7 +32,8 @@ pub(super) async fn kill_all(
         return Ok(());
     };
     let fault = |what: String| RuntimeFault::Processes { sandbox_id: sandbox_id.to_owned(), what };
-    let (begun, mut backoff) = (tokio::time::Instant::now(), Backoff::new(PAUSE, LONGEST_PAUSE));
+    let begun = tokio::time::Instant::now();
+    let mut backoff = Backoff::new(PAUSE, LONGEST_PAUSE);
     loop {
         let looked_at = Arc::clone(&spec);
         let left =

@@ -78,7 +78,8 @@ impl Shims {
         exits: mpsc::Sender<Exited>,
     ) -> Result<Self, RuntimeFault> {
         let guards = Guards::open(agent, &["work"], program, exits).await?;
-        let (agent_id, dir) = (agent.agent_id.clone(), guards.data_dir.clone());
+        let agent_id = agent.agent_id.clone();
+        let dir = guards.data_dir.clone();
         let hierarchy =
             blocking(move || Ok::<_, FileFault>(Hierarchy::find(&group_of(&agent_id, &dir)?))).await?;
         if let Hierarchy::Unavailable(reason) = &hierarchy {
@@ -181,7 +182,8 @@ impl Shims {
     /// Starts a shim in a [prepared](shim_client::prepare) directory, and waits until it has started the workload.
     pub(super) async fn start(self: &Arc<Self>, spec: ShimSpec) -> Result<Start, CreateError> {
         let dir = self.guards.dir(&spec.sandbox.sandbox_id);
-        let (shims, written) = (Arc::clone(self), dir.clone());
+        let shims = Arc::clone(self);
+        let written = dir.clone();
         let is_restore = spec.container.as_ref().is_some_and(|container| container.restore.is_some());
         let start = blocking(move || {
             written.write_spec(&spec)?;
@@ -312,7 +314,8 @@ impl Guarded for Shims {
                 return self.complete(sandbox_id, ended).await.map(Some);
             }
             // It may have started and exited between two checks. Register its log, so that the next check trims it.
-            let (clock, log) = (Arc::clone(&self.clock), self.guards.log(sandbox_id));
+            let clock = Arc::clone(&self.clock);
+            let log = self.guards.log(sandbox_id);
             let looked = blocking(move || clock.look(&log)).await;
             if let Err(error) = looked {
                 tracing::debug!(sandbox_id, %error, "cannot inspect the log of an exited sandbox");
@@ -331,7 +334,8 @@ impl Guarded for Shims {
     }
 
     async fn traces(&self) -> Result<Traces, RuntimeFault> {
-        let (mut traces, work) = (self.guards.traces().await?, self.guards.data_dir.join("work"));
+        let mut traces = self.guards.traces().await?;
+        let work = self.guards.data_dir.join("work");
         blocking(move || {
             shim_client::note(&mut traces, &work, "working directory", &[""])?;
             Ok(traces)

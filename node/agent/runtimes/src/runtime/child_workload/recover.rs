@@ -41,7 +41,8 @@ pub(in crate::runtime) async fn label(
     id: &str,
     cluster_id: &str,
 ) -> Result<(), RuntimeFault> {
-    let (dir, cluster_id) = (shims.guards.dir(id), cluster_id.to_owned());
+    let dir = shims.guards.dir(id);
+    let cluster_id = cluster_id.to_owned();
     blocking(move || {
         let Some(mut spec) = dir.read_spec().map_err(FileFault::of("read", &dir.spec()))? else {
             return Ok(()); // It was removed meanwhile, and will be reported as absent.

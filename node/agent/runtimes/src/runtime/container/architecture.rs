@@ -21,7 +21,9 @@ const COMPATIBLE: [(u16, u16); 2] = [(62, 3), (183, 40)];
 
 /// Fails if `image`, whose files are in `layers`, cannot run on this host.
 pub(in crate::runtime) async fn check(image: &Image, layers: Vec<PathBuf>) -> Result<(), String> {
-    let (os, arch, host) = (image.config.os(), image.config.architecture(), Arch::default());
+    let os = image.config.os();
+    let arch = image.config.architecture();
+    let host = Arch::default();
     // A runtime class may run the image of another operating system, such as WebAssembly.
     if *os != Os::Linux || *arch == host {
         return Ok(());
@@ -62,7 +64,8 @@ fn machine_type(file: &Path) -> Option<u16> {
 
 /// Whether the directories contain an ELF file of one of `types`. Links are not followed. Blocks.
 fn has_program(layers: Vec<PathBuf>, types: &[u16]) -> bool {
-    let (mut directories, mut left) = (VecDeque::from(layers), MAX_ENTRIES);
+    let mut directories = VecDeque::from(layers);
+    let mut left = MAX_ENTRIES;
     while let Some(directory) = directories.pop_front() {
         for entry in fs::read_dir(directory).into_iter().flatten().flatten().take(left) {
             left -= 1;

@@ -80,7 +80,8 @@ impl Disk {
         if self.image.is_some() {
             return Ok(self);
         }
-        let (path, record) = (self.dir.join(IMAGE), ImageRecord { version: 1, image });
+        let path = self.dir.join(IMAGE);
+        let record = ImageRecord { version: 1, image };
         files::discard_replacement(&path)
             .and_then(|()| write_record(&path, &record, Durability::Durable))
             .map_err(|fault| format!("cannot record the image on the disk: {}", with_causes(&fault)))?;

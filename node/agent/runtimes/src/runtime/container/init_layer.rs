@@ -51,7 +51,8 @@ pub(in crate::runtime) async fn inspect(
     volumes: Vec<PathBuf>,
     copies_up: bool,
 ) -> Result<(User, Layout), String> {
-    let (name, size) = (user_name(sandbox, &image.config), scratch_size(sandbox, volumes.len()));
+    let name = user_name(sandbox, &image.config);
+    let size = scratch_size(sandbox, volumes.len());
     blocking(move || {
         let layout =
             Layout { scratch: coverable(&layers, volumes, copies_up, size), odd_etc: has_odd_etc(&layers) };
@@ -83,7 +84,8 @@ fn coverable(
 
 fn fits(layers: &[PathBuf], path: &Path, limit: u64) -> io::Result<bool> {
     const PAGE: u64 = 4_096;
-    let (tops, mut bytes) = (locate(layers, path), 0_u64);
+    let tops = locate(layers, path);
+    let mut bytes = 0_u64;
     let mut directories: Vec<PathBuf> = tops.iter().map(path_of).collect();
     while let Some(directory) = directories.pop() {
         for entry in fs::read_dir(directory)? {
@@ -139,7 +141,9 @@ pub(in crate::runtime) async fn write_trust(
     if sandbox.authority.is_none() {
         return Ok(());
     }
-    let (dir, sandbox, of_image) = (dir.to_owned(), sandbox.clone(), image_variables(&image.config));
+    let dir = dir.to_owned();
+    let sandbox = sandbox.clone();
+    let of_image = image_variables(&image.config);
     let all: Vec<_> =
         layers.iter().flat_map(|layers| [&layers.upper].into_iter().chain(&layers.lower)).cloned().collect();
     blocking(move || write_bundle(&dir, &sandbox, &of_image, &all)).await.map_err(|fault| with_causes(&fault))
@@ -158,7 +162,8 @@ pub(in crate::runtime) async fn write(
         NetworkMode::Host => Some(PathBuf::from(RESOLV_CONF)),
         _ => network.resolv_conf.clone(),
     };
-    let (usual, all) = (etc_binds(dir, sandbox, layers.is_none()), etc_binds(dir, sandbox, true));
+    let usual = etc_binds(dir, sandbox, layers.is_none());
+    let all = etc_binds(dir, sandbox, true);
     let volumes = image_volumes(sandbox, &image.config);
     let hostname = docker::hostname(sandbox);
     let hosts = docker::hosts(sandbox);
@@ -295,7 +300,8 @@ impl Layers {
     /// Creates a directory and its parents in the upper layer, with the owners and modes that the image gives them.
     /// `None`: one of them is a link or a file.
     fn directory(&self, path: &Path) -> Result<Option<PathBuf>, FileFault> {
-        let (mut upper, mut lower) = (self.upper.clone(), self.lower.clone());
+        let mut upper = self.upper.clone();
+        let mut lower = self.lower.clone();
         // An idmapped image is stored with the container's ids.
         let host = |id: u32| if id < self.root { self.root + id } else { id };
         for name in path.iter().skip(1) {

@@ -138,7 +138,8 @@ async fn image_of_disk(
 ) -> Result<(Arc<Image>, Option<Disk>), StartError> {
     let disk = blocking(move || Disk::open(dir)).await?;
     adopt(sources.ids.of(spec), volume, disk.upper()).await?;
-    let (waiting, images) = (sources.waiting, sources.images);
+    let waiting = sources.waiting;
+    let images = sources.images;
     let image = match disk.image() {
         None => ensure(waiting, images, spec, spec.stored_image()).await?,
         Some(pinned) => ensure_pinned(waiting, images, spec, "the disk", pinned).await?,

@@ -48,7 +48,8 @@ pub(in crate::runtime) fn scratch(
     user: &User,
     copies_up: bool,
 ) -> Result<Mount, OciSpecError> {
-    let (uid, gid) = (format!("uid={}", user.uid), format!("gid={}", user.gid));
+    let uid = format!("uid={}", user.uid);
+    let gid = format!("gid={}", user.gid);
     let mut options = vec!["nosuid", "nodev", &uid, &gid];
     options.extend(copies_up.then_some("tmpcopyup"));
     tmpfs("tmpfs", path, &options, size)

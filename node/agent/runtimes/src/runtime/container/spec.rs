@@ -164,7 +164,8 @@ fn all_mounts(parts: &Parts<'_>) -> Result<Vec<Mount>, OciSpecError> {
 }
 
 fn process(parts: &Parts<'_>, command: Vec<String>) -> Result<Process, OciSpecError> {
-    let (sandbox, user) = (parts.sandbox, parts.user);
+    let sandbox = parts.sandbox;
+    let user = parts.user;
     let limit = |kind, soft: u64| PosixRlimitBuilder::default().typ(kind).soft(soft).hard(soft);
     let max_open_files = parts.host.max_open_files.max(parts.open_files);
     let mut capabilities = capabilities(user)?;

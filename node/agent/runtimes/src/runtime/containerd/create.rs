@@ -107,8 +107,8 @@ async fn start(shared: &Arc<Shared>, order: &Order, instructions: Instructions) 
     // Both finish before any cleanup.
     let (made, attached) =
         tokio::join!(make(shared, order, &instructions), shared.guards.attach(&order.spec));
-    let (PreparedContainer { output, mut guard, rootfs, supervision, reserve }, attached) =
-        (made?, attached.map_err(StartError::Here)?);
+    let PreparedContainer { output, mut guard, rootfs, supervision, reserve } = made?;
+    let attached = attached.map_err(StartError::Here)?;
     let report = match supervision {
         Supervision::Init => Some(StartReport::open(shared.guards.dir(&id)).await?),
         Supervision::Side | Supervision::None => None,
@@ -287,7 +287,8 @@ async fn prepare_dir(
         by_containerd: container_runtime(shared.class(spec)?).name != RUNC,
         ..guard_spec(shared, &spec.sandbox_id, stop_signal(spec, &image.config))
     };
-    let (dir, first) = (shared.guards.dir(&spec.sandbox_id), first.clone());
+    let dir = shared.guards.dir(&spec.sandbox_id);
+    let first = first.clone();
     let prepared = blocking(move || -> Result<_, FileFault> {
         shim_client::prepare(&dir, &first)?;
         shim_client::make_fifo(&dir.output())?;
@@ -302,7 +303,8 @@ async fn prepare_dir(
 }
 
 async fn start_guard(shared: &Arc<Shared>, id: &str) -> Result<Start, String> {
-    let (starting, dir) = (Arc::clone(shared), shared.guards.dir(id));
+    let starting = Arc::clone(shared);
+    let dir = shared.guards.dir(id);
     let started = blocking(move || {
         let spec = dir.guard();
         Start::new(&starting.guards.fork_client, dir, shim::GUARD, &spec)
@@ -410,7 +412,8 @@ fn container(
     attached: &Attached,
     layout: &Layout,
 ) -> Result<Container, String> {
-    let (sandbox, image) = (&*order.spec, &inputs.image);
+    let sandbox = &*order.spec;
+    let image = &inputs.image;
     let runtime = shared.class(sandbox)?;
     let spec = oci_spec(&Parts {
         sandbox,

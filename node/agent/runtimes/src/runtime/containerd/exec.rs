@@ -82,7 +82,8 @@ async fn launch(
     process: &Value,
     stdin: bool,
 ) -> Result<(Running, Fifos, pipe::Receiver, Option<pipe::Receiver>), ExecError> {
-    let (id, by_runc) = (container.id.as_str(), is_run_by_runc(container));
+    let id = container.id.as_str();
+    let by_runc = is_run_by_runc(container);
     let exec_id = Uuid::new_v4().simple().to_string();
     let dir = shared.guards.dir(id).path().join(format!("{DIR_PREFIX}{exec_id}"));
     let terminal = process["terminal"] == true;
@@ -150,7 +151,8 @@ async fn start(
     stdin: bool,
 ) -> Result<Exec, ExecError> {
     let (running, fifos, stdout, stderr) = launch(shared, container, process, stdin).await?;
-    let (running, terminal) = (Arc::new(running), stderr.is_none());
+    let running = Arc::new(running);
+    let terminal = stderr.is_none();
     let (requests, queue) = mpsc::channel(REQUESTS);
     let closed = CancellationToken::new();
     let stdin = fifos.open_input().map_err(failed)?.map(|pipe| {
@@ -161,7 +163,8 @@ async fn start(
     let output = |pipe| -> Box<dyn AsyncRead + Send + Unpin> {
         Box::new(Output { pipe, _running: Arc::clone(&running) })
     };
-    let (stdout, stderr) = (output(stdout), stderr.map(output));
+    let stdout = output(stdout);
+    let stderr = stderr.map(output);
     let end = Box::pin(running.until_the_end(queue, closed));
     Ok(Exec { stdin, stdout, stderr, requests, end, silence: SILENCE })
 }
@@ -169,7 +172,8 @@ async fn start(
 /// Copies with our own program in the container's namespaces, because the image may have no `tar`.
 pub(super) async fn copy(shared: &Arc<Shared>, id: &str, files: FilesTask) -> Result<Exec, ExecError> {
     let container = container(shared, id).await?;
-    let (own, pid) = (own_process(&container)?, first_process(shared, &container).await?);
+    let own = own_process(&container)?;
+    let pid = first_process(shared, &container).await?;
     let host = blocking(move || Host::of(pid)).await.ok_or(ExecError::NotRunning)?;
     let order = Order {
         host: Some(host),
@@ -222,7 +226,8 @@ async fn process(shared: &Shared, container: &Container, spec: &ExecSpec) -> Res
         let user = found.await.map_err(ExecError::CanNotStart)?;
         let described = user.oci().and_then(|known| Ok((known, capabilities(&user)?)));
         let (known, allowed) = described.map_err(|error| ExecError::CanNotStart(error.to_string()))?;
-        (process["user"], process["capabilities"]) = (json!(known), json!(allowed));
+        process["user"] = json!(known);
+        process["capabilities"] = json!(allowed);
         set_env(&mut process, &format!("HOME={}", user.home));
     }
     change(&mut process, spec);
@@ -326,7 +331,9 @@ impl Running {
         mut queue: mpsc::Receiver<ExecRequest>,
         closed: CancellationToken,
     ) -> ExecEnd {
-        let (shared, id, exec_id) = (Arc::clone(&self.shared), self.id.clone(), self.exec_id.clone());
+        let shared = Arc::clone(&self.shared);
+        let id = self.id.clone();
+        let exec_id = self.exec_id.clone();
         let request = WaitRequest { container_id: id.clone(), exec_id: exec_id.clone() };
         let waited = async {
             loop {
@@ -347,7 +354,8 @@ impl Running {
                 Some(request) = queue.recv() => send_request(&shared, &id, &exec_id, self.group, request).await,
                 () = closed.cancelled(), if !stdin_closed => {
                     stdin_closed = true;
-                    let (container_id, exec_id) = (id.clone(), exec_id.clone());
+                    let container_id = id.clone();
+                    let exec_id = exec_id.clone();
                     let request = CloseIoRequest { container_id, exec_id, stdin: true };
                     let sent = call("close a command's standard input", shared.client.tasks().close_io(request)).await;
                     // Any other error means that the command has exited.
@@ -365,7 +373,8 @@ impl Running {
 }
 
 async fn send_request(shared: &Shared, id: &str, exec_id: &str, group: Option<Pid>, request: ExecRequest) {
-    let (container_id, exec_id) = (id.to_owned(), exec_id.to_owned());
+    let container_id = id.to_owned();
+    let exec_id = exec_id.to_owned();
     let sent = match request {
         ExecRequest::Signal(number) => {
             // containerd would signal only the command's first process.
@@ -379,7 +388,8 @@ async fn send_request(shared: &Shared, id: &str, exec_id: &str, group: Option<Pi
             call("signal a command", shared.client.tasks().kill(request)).await.map(drop)
         }
         ExecRequest::Resize(size) => {
-            let (width, height) = (size.columns.into(), size.rows.into());
+            let width = size.columns.into();
+            let height = size.rows.into();
             let request = ResizePtyRequest { container_id, exec_id, width, height };
             call("resize a terminal", shared.client.tasks().resize_pty(request)).await.map(drop)
         }
@@ -395,8 +405,11 @@ impl Drop for Running {
         if self.is_left {
             return;
         }
-        let (shared, id, exec_id) = (Arc::clone(&self.shared), self.id.clone(), self.exec_id.clone());
-        let (dir, group) = (self.dir.clone(), self.group);
+        let shared = Arc::clone(&self.shared);
+        let id = self.id.clone();
+        let exec_id = self.exec_id.clone();
+        let dir = self.dir.clone();
+        let group = self.group;
         let is_over = self.is_over.load(Ordering::Relaxed);
         let clearing = async move {
             if !is_over {

@@ -12,14 +12,16 @@ use super::{RuntimeFault, Shared, call, recover};
 
 pub(super) async fn set_frozen(shared: &Shared, id: &str, frozen: bool) -> Result<(), RuntimeFault> {
     let guard_thaws = shared.guards.handle(id).is_some_and(|guard| guard.process().thaws);
-    let (dir, named) = (shared.guards.dir(id), id.to_owned());
+    let dir = shared.guards.dir(id);
+    let named = id.to_owned();
     let signalled = blocking(move || set_stopped(&dir, &named, guard_thaws, frozen)).await;
     if signalled
         .map_err(|error| RuntimeFault::Processes { sandbox_id: id.to_owned(), what: error.to_string() })?
     {
         return Ok(());
     }
-    let (mut tasks, container_id) = (shared.client.tasks(), id.to_owned());
+    let mut tasks = shared.client.tasks();
+    let container_id = id.to_owned();
     let changed = if frozen {
         call("pause a container", tasks.pause(PauseTaskRequest { container_id })).await
     } else {

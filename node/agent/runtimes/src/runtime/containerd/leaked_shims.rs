@@ -54,8 +54,10 @@ pub(super) async fn sweep(shared: &Shared, exit_time: Duration) -> Result<usize,
     // The claims keep this agent from creating or removing these containers meanwhile.
     let claims: BTreeMap<_, _> =
         ids.iter().filter_map(|id| Some((id.clone(), shared.guards.claims.left_over(id)?))).collect();
-    let (claimed, records): (Vec<_>, _) = (claims.keys().cloned().collect(), dir.clone());
-    let (boot_id, address) = (shared.guards.boot_id.clone(), shared.config.address.clone());
+    let claimed: Vec<_> = claims.keys().cloned().collect();
+    let records: _ = dir.clone();
+    let boot_id = shared.guards.boot_id.clone();
+    let address = shared.config.address.clone();
     let (mut done, shims) = blocking(move || {
         let read = claimed.into_iter().map(|id| (removal_time(&records.join(&id), &boot_id), id));
         let due: BTreeMap<_, _> =
@@ -97,7 +99,8 @@ fn find(removed: &BTreeMap<String, BootTime>, address: &Path) -> Result<Vec<(Str
     }
     let address = fs::canonicalize(address).map_err(FileFault::of("resolve", address))?;
     let processes = all_processes().map_err(std::io::Error::other);
-    let (mut shims, mut parents) = (Vec::new(), BTreeSet::new());
+    let mut shims = Vec::new();
+    let mut parents = BTreeSet::new();
     for process in processes.map_err(FileFault::of("list", Path::new("/proc")))?.flatten() {
         let Ok(stat) = process.stat() else { continue };
         parents.insert(stat.ppid);

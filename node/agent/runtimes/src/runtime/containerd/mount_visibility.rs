@@ -33,7 +33,8 @@ pub(super) async fn hidden_network(address: &Path, network: &Path) -> Option<Str
 /// The reason why containers cannot use the volume at `source`. `None`: containerd can see it, or that is unknown.
 pub(super) async fn hidden_volume(address: &Path, source: &Path) -> Option<String> {
     let (pid, root) = containerd_root(address).await?;
-    let (theirs, ours) = (root.join(source.strip_prefix("/").ok()?), source.to_owned());
+    let theirs = root.join(source.strip_prefix("/").ok()?);
+    let ours = source.to_owned();
     let device = |path: &Path| fs::metadata(path).ok().map(|found| found.dev());
     blocking(move || device(&theirs) != device(&ours) && root.exists()).await.then(|| {
         format!(

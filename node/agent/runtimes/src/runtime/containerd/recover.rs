@@ -84,7 +84,8 @@ async fn recover_one(
         return Ok(None);
     }
     let instructions = seen.instructions.unwrap_or_else(|| shared.guards.instructions(expires_at, None));
-    let (expires_at, lease) = (instructions.expires_at, instructions.lease);
+    let expires_at = instructions.expires_at;
+    let lease = instructions.lease;
     shared.labelled().insert(id.clone(), expires_at);
     // This precedes the watcher, which releases them when the container exits.
     shared.volumes.hold(&spec).keep();
@@ -197,7 +198,8 @@ pub(super) async fn guard_again(shared: &Arc<Shared>, id: &str) -> Result<Option
         let out_of_memory = blocking(move || groups.iter().any(shim::cgroup::Group::ran_out_of_memory)).await;
         let outcome = Outcome::of_container(task.exit_status);
         let record = ExitRecord { out_of_memory, ..ExitRecord::now(outcome) };
-        let (ended, dir) = (shim_client::describe(&record), shared.guards.dir(id));
+        let ended = shim_client::describe(&record);
+        let dir = shared.guards.dir(id);
         // The exit status goes with the task, which is deleted when the container's volumes are released.
         if shared.volumes.are_held_by(id)
             && let Err(fault) = blocking(move || dir.write_exit(&record)).await
@@ -212,7 +214,8 @@ pub(super) async fn guard_again(shared: &Arc<Shared>, id: &str) -> Result<Option
         ));
     }
     tracing::warn!(sandbox_id = id, "starting a new guard for a container that has none");
-    let (starting, named) = (Arc::clone(shared), id.to_owned());
+    let starting = Arc::clone(shared);
+    let named = id.to_owned();
     let by_containerd = match exec::container(shared, id).await {
         Ok(container) => !exec::is_run_by_runc(&container),
         // A missing container has no processes.

@@ -61,7 +61,8 @@ pub(super) async fn clear(shared: &Arc<Shared>, sandbox_id: &str) -> Result<(), 
     shared.guards.networks.detach(sandbox_id).await?;
     shared.labelled().remove(sandbox_id);
     shared.supervisors.forget(sandbox_id);
-    let (shared, id) = (Arc::clone(shared), sandbox_id.to_owned());
+    let shared = Arc::clone(shared);
+    let id = sandbox_id.to_owned();
     blocking(move || {
         sandkeeper_agent_base::logs::files(&shared.guards.log(&id))
             .iter()

@@ -93,7 +93,8 @@ impl Supervisors {
 
 /// Removes the copies of the program that no container uses any more.
 pub(super) async fn sweep(shared: &Shared) -> Result<(), RuntimeFault> {
-    let (copies, listed) = (Arc::clone(&shared.supervisors.copies), Arc::clone(&shared.supervisors.copies));
+    let copies = Arc::clone(&shared.supervisors.copies);
+    let listed = Arc::clone(&shared.supervisors.copies);
     if blocking(move || listed.others()).await.is_empty() {
         return Ok(());
     }

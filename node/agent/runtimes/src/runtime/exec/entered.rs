@@ -52,7 +52,9 @@ pub(in crate::runtime) async fn start_copy(
 ) -> Result<Exec, ExecError> {
     let failed = |reason: String| ExecError::CanNotStart(format!("cannot start the copy: {reason}"));
     let started = blocking(move || -> io::Result<_> {
-        let (stdin, stdout, stderr) = (io::pipe()?, io::pipe()?, io::pipe()?);
+        let stdin = io::pipe()?;
+        let stdout = io::pipe()?;
+        let stderr = io::pipe()?;
         let socket = start(&fork_client, &order, [stdin.0.as_fd(), stdout.1.as_fd(), stderr.1.as_fd()])?;
         socket.set_nonblocking(true)?;
         Ok((

@@ -137,7 +137,8 @@ mod tests {
     #[test]
     fn host_errors_are_not_attributed_to_the_sandbox() {
         let fault = |message: &str| ContainerdFault::of(UNPACK)(Status::unknown(message));
-        let (name, why) = (|| "busybox".to_owned(), || "because".to_owned());
+        let name = || "busybox".to_owned();
+        let why = || "because".to_owned();
         let lasting = |error| matches!(start_error(&error), StartError::Permanent(_));
         assert!(lasting(ImageError::Refused { name: name(), why: why() }));
         assert!(lasting(ImageError::Unusable { name: name(), why: why() }));
@@ -160,8 +161,8 @@ mod tests {
         let socket = dir.path().join("socket");
         let _silent = std::os::unix::net::UnixListener::bind(&socket).unwrap();
         let images = Images::at(Path::new(&socket), ImagesConfig::default()).unwrap();
-        let (waiting, spec) =
-            (Waiting::default(), SandboxSpec { image: "busybox".into(), ..SandboxSpec::default() });
+        let waiting = Waiting::default();
+        let spec = SandboxSpec { image: "busybox".into(), ..SandboxSpec::default() };
         let entry = waiting.enter(&spec);
         let image = ensure(&waiting, &images, &spec, &spec.image);
         let give_up = async {

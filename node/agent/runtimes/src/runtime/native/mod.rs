@@ -211,7 +211,8 @@ impl Suspension for NativeRuntime {
     }
 
     async fn save(&self, sandbox_id: &str) -> Result<(), RuntimeFault> {
-        let (containers, id) = (self.containers.clone(), sandbox_id.to_owned());
+        let containers = self.containers.clone();
+        let id = sandbox_id.to_owned();
         let saved = match containers {
             Some(containers) => containers.save(id).await,
             None => Err(io::ErrorKind::Unsupported.into()),
@@ -258,7 +259,8 @@ impl Tasks for NativeRuntime {
 
     async fn runners(&self, sandbox_id: &str, user: &str) -> Result<oci::RunnersSpec, String> {
         let containers = Arc::clone(self.containers.as_ref().ok_or(super::CANNOT_RUN_CASES)?);
-        let (sandbox_id, user) = (sandbox_id.to_owned(), user.to_owned());
+        let sandbox_id = sandbox_id.to_owned();
+        let user = user.to_owned();
         blocking(move || containers.runners(&sandbox_id, &user))
             .await
             .map_err(|error| format!("cannot run cases: {error}"))

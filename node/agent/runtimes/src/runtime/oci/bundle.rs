@@ -95,6 +95,7 @@ pub(super) fn group_mounts(groups: &[Group], depth: usize) -> Vec<Value> {
 }
 
 fn bind(source: &Path, destination: &Path) -> Value {
-    let (source, destination) = (source.to_string_lossy(), destination.to_string_lossy());
+    let source = source.to_string_lossy();
+    let destination = destination.to_string_lossy();
     json!({ "type": "bind", "source": source, "destination": destination, "options": ["bind", "ro", "nosuid", "noexec", "nodev"] })
 }

@@ -51,7 +51,8 @@ fn opens_of(id: &str) -> Arc<Semaphore> {
 /// See [`crate::runtime::Tasks::connect`].
 pub(in crate::runtime) async fn connect(shims: &Arc<Shims>, id: &str) -> Result<Channel, ExecError> {
     let liveness = shims.guards.handle(id).ok_or(ExecError::NotRunning)?.liveness();
-    let (dir, counters) = (shims.guards.dir(id), oom_counters(&shims.hierarchy.memory_groups(id)));
+    let dir = shims.guards.dir(id);
+    let counters = oom_counters(&shims.hierarchy.memory_groups(id));
     let opened = tokio::time::timeout(OPEN_TIMEOUT, async {
         let permit = opens_of(id).acquire_owned().await;
         blocking(move || {
@@ -112,7 +113,9 @@ fn start_relay(
     dir: &SandboxDir,
     stage: &str,
 ) -> io::Result<(ShimProcess, pipe::Receiver, pipe::Sender)> {
-    let ((stdin, writer), (reader, stdout), spec) = (io::pipe()?, io::pipe()?, describe_relay(dir, stage)?);
+    let (stdin, writer) = io::pipe()?;
+    let (reader, stdout) = io::pipe()?;
+    let spec = describe_relay(dir, stage)?;
     let arguments = [OsStr::new("sandkeeper"), shim::RELAY.as_ref(), "--spec".as_ref(), spec.as_ref()];
     let relay =
         shims.guards.fork_client.start(&arguments, [stdin.as_fd(), stdout.as_fd(), nothing()?.as_fd()])?;

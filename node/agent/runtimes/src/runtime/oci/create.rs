@@ -90,7 +90,9 @@ impl Containers {
         first: Instructions,
         kept: Option<&Arc<StoredLayer>>,
     ) -> Result<(), StartError> {
-        let (shims, guards, id) = (&self.shims, &self.shims.guards, &sandbox.sandbox_id);
+        let shims = &self.shims;
+        let guards = &self.shims.guards;
+        let id = &sandbox.sandbox_id;
         let kept_image = match kept {
             Some(layer) => Some(self.kept_image(layer).await?),
             None => None,
@@ -176,8 +178,12 @@ impl Containers {
         first: &Instructions,
         kept: Option<&Arc<StoredLayer>>,
     ) -> Result<ShimSpec, StartError> {
-        let (guards, id, image) = (&self.shims.guards, &sandbox.sandbox_id, &inputs.image);
-        let (dir, work, network) = (guards.dir(id), self.shims.work(id), guards.networks.planned(sandbox));
+        let guards = &self.shims.guards;
+        let id = &sandbox.sandbox_id;
+        let image = &inputs.image;
+        let dir = guards.dir(id);
+        let work = self.shims.work(id);
+        let network = guards.networks.planned(sandbox);
         let (overlay, supervisor) =
             self.create_directories(sandbox, inputs, layers, first, kept.cloned()).await?;
         let unpacked = match kept {
@@ -206,7 +212,8 @@ impl Containers {
                 .map_err(StartError::Here)?;
         }
 
-        let (program, is_shifted) = (class_of(sandbox, &self.programs)?.clone(), ids == IdMap::Shifted);
+        let program = class_of(sandbox, &self.programs)?.clone();
+        let is_shifted = ids == IdMap::Shifted;
         let groups = self.shims.hierarchy.container_groups(sandbox, self.config.processes);
         let runc_group = self.own_group.as_ref().filter(|_| program.flavor == Flavor::Runc);
         // gVisor has a sysfs of its own.
@@ -259,7 +266,8 @@ impl Containers {
             variables.push(format!("{}=1", supervisor::spec::SAVE_MEMORY_VARIABLE).into());
         }
         let environment = config["process"]["env"].clone();
-        let (copy, own_network) = (&container.supervisor, sandbox.network != NetworkMode::Host);
+        let copy = &container.supervisor;
+        let own_network = sandbox.network != NetworkMode::Host;
         let workload_score = config["process"]["oomScoreAdj"].clone();
         container.reports_start = supervisor::spec::add(
             &mut config,
@@ -323,8 +331,12 @@ impl Containers {
     ) -> Result<(Overlay, String), FileFault> {
         let id = &sandbox.sandbox_id;
         let ids = self.ids.of(sandbox);
-        let (dir, work, log) = (self.shims.guards.dir(id), self.shims.work(id), self.shims.guards.log(id));
-        let (layers, copies, first) = (Arc::clone(layers), Arc::clone(&self.supervisors), first.clone());
+        let dir = self.shims.guards.dir(id);
+        let work = self.shims.work(id);
+        let log = self.shims.guards.log(id);
+        let layers = Arc::clone(layers);
+        let copies = Arc::clone(&self.supervisors);
+        let first = first.clone();
         let on_disk = inputs.disk.as_ref().map(|disk| layers.overlay(disk.upper(), disk.work()));
         blocking(move || {
             shim_client::prepare(&dir, &first)?;
@@ -351,7 +363,9 @@ impl Containers {
         container: &ContainerSpec,
         groups: &[Group],
     ) -> Result<Value, StartError> {
-        let (guards, image, flavor) = (&self.shims.guards, &inputs.image, container.program.flavor);
+        let guards = &self.shims.guards;
+        let image = &inputs.image;
+        let flavor = container.program.flavor;
         // A disk's files stay visible and read-only.
         let may_cover = sandbox.read_only_root && inputs.disk.is_none();
         let volumes = if may_cover { image_volumes(sandbox, &image.config) } else { Vec::new() };

@@ -18,7 +18,8 @@ pub(in crate::runtime) struct FreezerLock(pub(super) File);
 impl FreezerLock {
     /// Blocks.
     pub(in crate::runtime) fn take(dir: &SandboxDir) -> Result<Self, FileFault> {
-        let (path, deadline) = (dir.path().join("freezer.lock"), Instant::now() + TIMEOUT);
+        let path = dir.path().join("freezer.lock");
+        let deadline = Instant::now() + TIMEOUT;
         let file = File::options()
             .read(true)
             .append(true)

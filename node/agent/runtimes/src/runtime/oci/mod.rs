@@ -99,7 +99,8 @@ impl Containers {
         mut config: OciConfig,
         shims: Arc<Shims>,
     ) -> Result<Self, RuntimeFault> {
-        let (guards, ids) = (&shims.guards, IdMap::new(config.userns));
+        let guards = &shims.guards;
+        let ids = IdMap::new(config.userns);
         if is_rootless() {
             // Only root can raise a hard limit.
             let hard = |resource| getrlimit(resource).map_or(u64::MAX, |(_, hard)| hard);
@@ -115,7 +116,8 @@ impl Containers {
         let host_dirs = blocking(move || host_dirs::check(&offered, ids, &private))
             .await
             .map_err(RuntimeFault::Containers)?;
-        let (classes, found) = (config.classes.clone(), Arc::clone(&shims));
+        let classes = config.classes.clone();
+        let found = Arc::clone(&shims);
         let checked = blocking(move || {
             let programs = host::find_programs(&classes, ids)?;
             check_host(&found.guards.data_dir).map_err(|error| error.to_string())?;
@@ -198,7 +200,8 @@ impl Containers {
 
     /// Removes unused image content, and the copies of this program that no container runs.
     pub(super) async fn sweep(&self) -> Result<(), RuntimeFault> {
-        let (copies, shims) = (Arc::clone(&self.supervisors), Arc::clone(&self.shims));
+        let copies = Arc::clone(&self.supervisors);
+        let shims = Arc::clone(&self.shims);
         let removed = blocking(move || {
             if copies.others().is_empty() {
                 return Ok(());

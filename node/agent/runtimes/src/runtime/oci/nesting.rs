@@ -50,7 +50,8 @@ impl Containers {
         config: &mut Value,
         groups: &[Group],
     ) -> Result<(), StartError> {
-        let (ids, work) = (self.ids.of(sandbox), self.shims.work(&sandbox.sandbox_id));
+        let ids = self.ids.of(sandbox);
+        let work = self.shims.work(&sandbox.sandbox_id);
         self.create_nested_data(sandbox, &container.overlay).await?;
         let host_has = blocking(|| Nesting::DEVICES.map(|(path, _)| Path::new(path).exists())).await;
 
@@ -171,6 +172,7 @@ fn path(value: &Value) -> &Path {
 }
 
 fn bind(source: &Path, destination: &Path) -> Value {
-    let (source, destination) = (source.to_string_lossy(), destination.to_string_lossy());
+    let source = source.to_string_lossy();
+    let destination = destination.to_string_lossy();
     json!({ "type": "bind", "source": source, "destination": destination, "options": ["bind"] })
 }

@@ -19,13 +19,15 @@ impl Containers {
     pub(in crate::runtime) async fn resize(&self, sandbox: &SandboxSpec) -> Result<(), RuntimeFault> {
         let dir = self.shims.guards.dir(&sandbox.sandbox_id);
         let groups = self.shims.hierarchy.container_groups(sandbox, self.config.processes);
-        let (generation, limits) = (sandbox.generation, sandbox.needs());
+        let generation = sandbox.generation;
+        let limits = sandbox.needs();
         let resized = blocking(move || {
             let Some(mut spec) = dir.read_spec()?.filter(|spec| spec.sandbox.generation == generation) else {
                 return Ok(());
             };
             write_all(settings(&groups, spec.sandbox.nesting()))?;
-            (spec.sandbox.cpu_millis, spec.sandbox.memory_bytes) = (limits.cpu_millis, limits.memory_bytes);
+            spec.sandbox.cpu_millis = limits.cpu_millis;
+            spec.sandbox.memory_bytes = limits.memory_bytes;
             spec.groups = groups;
             dir.write_spec(&spec).map_err(|fault| fault.source)
         });
@@ -55,7 +57,8 @@ fn settings(groups: &[Group], is_nesting: bool) -> Vec<(PathBuf, &str)> {
 /// Version 1 refuses a limit above that of the parent or of the swap. So this repeats the failed writes while any succeeds.
 fn write_all(mut settings: Vec<(PathBuf, &str)>) -> io::Result<()> {
     loop {
-        let (before, mut result) = (settings.len(), Ok(()));
+        let before = settings.len();
+        let mut result = Ok(());
         settings.retain(|(path, value)| fs::write(path, value).map_err(|error| result = Err(error)).is_err());
         if settings.is_empty() || settings.len() == before {
             return result;

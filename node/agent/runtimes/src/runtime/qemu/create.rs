@@ -33,7 +33,8 @@ const HOST_TASKS: u64 = 512;
 const HOST_OPEN_FILES: u64 = 16_384;
 
 pub(super) async fn create(runtime: &QemuRuntime, order: Order) -> Result<(), CreateError> {
-    let (shims, id) = (&runtime.shims, &order.spec.sandbox_id);
+    let shims = &runtime.shims;
+    let id = &order.spec.sandbox_id;
     let kind = runtime.host.kind(order.spec.restore.as_ref()).map_err(CreateError::Here)?;
     let instructions = shims.guards.first_instructions(&order).await?;
     let mut pinned = None;
@@ -91,8 +92,11 @@ async fn start(
     first: Instructions,
     pinned: Option<&str>,
 ) -> Result<(), BootFailure> {
-    let (shims, id) = (&runtime.shims, &sandbox.sandbox_id);
-    let (dir, work, instructions) = (shims.guards.dir(id), shims.work(id), first.clone());
+    let shims = &runtime.shims;
+    let id = &sandbox.sandbox_id;
+    let dir = shims.guards.dir(id);
+    let work = shims.work(id);
+    let instructions = first.clone();
     let prepared =
         blocking(move || shim_client::prepare(&dir, &instructions).and_then(|()| create_empty_dir(&work)));
     prepared.await.map_err(|fault| host_fault(&fault))?;
@@ -109,7 +113,8 @@ async fn start(
 
     let tap = network.as_ref().map(|network| Tap { name: TAP.to_owned(), mac: network.mac });
     let trust = if sandbox.authority.is_some() {
-        let (sandbox, of_image) = (Arc::clone(sandbox), images::image_variables(&image.config));
+        let sandbox = Arc::clone(sandbox);
+        let of_image = images::image_variables(&image.config);
         blocking(move || sandbox.trust(&of_image)).await
     } else {
         None
@@ -135,7 +140,8 @@ async fn start(
     written.await.map_err(|fault| host_fault(&fault))?;
     // A download may take longer than the lease lasts.
     shims.guards.check_again(&first)?;
-    let (starting, of) = (Arc::clone(shims), Arc::clone(sandbox));
+    let starting = Arc::clone(shims);
+    let of = Arc::clone(sandbox);
     let machine = kind.feature.clone();
     let spec = blocking(move || shim_spec(&starting, &of, volumes, namespace, machine)).await;
     // The shim's workload is the runner, so its failure is never the sandbox's fault.
@@ -159,12 +165,15 @@ async fn obtain(
     sandbox: &SandboxSpec,
     pinned: Option<&str>,
 ) -> Result<Inputs, CreateError> {
-    let (shims, store, id) = (&runtime.shims, &runtime.images, &sandbox.sandbox_id);
+    let shims = &runtime.shims;
+    let store = &runtime.images;
+    let id = &sandbox.sandbox_id;
     let attaching = shims.volumes.attach_all(sandbox, &shims.waiting);
     let files_of = |volumes: &VmVolumes| volumes.machine.clone().unwrap_or_else(|| shims.work(id));
     if sandbox.restore.is_some() {
         let volumes = attaching.await?;
-        let (files, dir) = (files_of(&volumes), files_of(&volumes));
+        let files = files_of(&volumes);
+        let dir = files_of(&volumes);
         let manifest = blocking(move || Manifest::read(&dir)).await?;
         let image =
             images::ensure_pinned(&shims.waiting, store, sandbox, "the saved memory", &manifest.image)
@@ -183,7 +192,9 @@ async fn obtain(
         Ok::<_, CreateError>((describe(runtime, sandbox, &image).await?, image))
     };
     let (volumes, (manifest, image)) = tokio::try_join!(attaching, root)?;
-    let (dir, written, host) = (files_of(&volumes), manifest.clone(), Arc::clone(&runtime.host));
+    let dir = files_of(&volumes);
+    let written = manifest.clone();
+    let host = Arc::clone(&runtime.host);
     blocking(move || machine_files::create(&dir, &written, &host.program_disk))
         .await
         .map_err(|fault| host_fault(&fault))?;
@@ -197,7 +208,8 @@ async fn describe(
     image: &Image,
 ) -> Result<Manifest, CreateError> {
     const STEP: &str = "building the root image";
-    let (shims, id) = (&runtime.shims, &sandbox.sandbox_id);
+    let shims = &runtime.shims;
+    let id = &sandbox.sandbox_id;
     let link = shims.guards.dir(id).path().join(ROOT_IMAGE);
     let linked =
         shims.waiting.during(id, STEP, runtime.root_images.link(&sandbox.namespace, image, &link)).await;
@@ -274,7 +286,8 @@ async fn until_started(
     sandbox: &SandboxSpec,
     start: &mut Start,
 ) -> Result<(), BootFailure> {
-    let (shims, id) = (&runtime.shims, &sandbox.sandbox_id);
+    let shims = &runtime.shims;
+    let id = &sandbox.sandbox_id;
     let step = if sandbox.restore.is_some() {
         "restoring the virtual machine"
     } else {

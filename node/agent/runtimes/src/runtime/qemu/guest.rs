@@ -105,7 +105,8 @@ mod tests {
             "architecture": "amd64", "os": "linux", "rootfs": { "type": "layers", "diff_ids": [] },
             "config": { "Cmd": ["/sbin/init"], "Env": ["A=b=c"], "User": "app", "StopSignal": "SIGQUIT" },
         });
-        let (image, config) = (serde_json::from_value(image).unwrap(), QemuConfig::default());
+        let image = serde_json::from_value(image).unwrap();
+        let config = QemuConfig::default();
         let guest = spec(&SandboxSpec::default(), &image, None, None, &config).unwrap();
         assert_eq!((guest.user.as_str(), guest.stop_signal, guest.no_init), ("app", Some(3), true));
         assert_eq!(guest.identity.envs["A"], "b=c");

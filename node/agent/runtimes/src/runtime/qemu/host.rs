@@ -128,7 +128,8 @@ pub fn missing_for_qemu(config: &QemuConfig, containerd_problem: Option<String>)
 /// Whether the agent's images are in containerd. Its first start decides that for good: it uses a containerd that it is
 /// told about or finds, unless its own store already has images. Blocks.
 pub(super) fn uses_containerd(config: &QemuConfig, data_dir: &Path) -> Result<bool, FileFault> {
-    let (socket, marker) = (&config.containerd_address, data_dir.join("own-images"));
+    let socket = &config.containerd_address;
+    let marker = data_dir.join("own-images");
     let has_containerd = socket != Path::new(images::DEFAULT_SOCKET) || socket.exists();
     let is_first_start = !data_dir.join("root-images").exists();
     if is_first_start

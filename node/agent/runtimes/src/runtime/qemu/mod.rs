@@ -77,8 +77,10 @@ impl QemuRuntime {
             return Err(RuntimeFault::VirtualMachines("the qemu runtime needs namespaces".to_owned()));
         }
         shims.guards.networks.check_virtual_machines().map_err(RuntimeFault::VirtualMachines)?;
-        let (settings, data_dir) = (config.clone(), shims.guards.data_dir.clone());
-        let (ids, reserve) = (IdMap::Identity, agent.volumes.disk_reserve);
+        let settings = config.clone();
+        let data_dir = shims.guards.data_dir.clone();
+        let ids = IdMap::Identity;
+        let reserve = agent.volumes.disk_reserve;
         let images = if blocking(move || host::uses_containerd(&settings, &data_dir)).await? {
             Images::of_agent(
                 images::connect(&config.containerd_address).await?,
@@ -92,8 +94,10 @@ impl QemuRuntime {
         images.sweep().await?;
         let root_images = images.root_images(&shims.guards.data_dir).await;
         let root_images = root_images.map_err(|error| RuntimeFault::VirtualMachines(error.to_string()))?;
-        let (settings, builder) = (config.clone(), root_images.tool().to_owned());
-        let (program, cache) = (shims.guards.program().to_owned(), shims.guards.data_dir.join("vm"));
+        let settings = config.clone();
+        let builder = root_images.tool().to_owned();
+        let program = shims.guards.program().to_owned();
+        let cache = shims.guards.data_dir.join("vm");
         let host = blocking(move || Host::prepare(&settings, &program, &cache, &builder)).await;
         let host = Arc::new(host.map_err(RuntimeFault::VirtualMachines)?);
 
@@ -279,8 +283,8 @@ impl Suspension for QemuRuntime {
 
     async fn save(&self, sandbox_id: &str) -> Result<(), RuntimeFault> {
         // Without `spec.json`, recovery after a power cut would remove the directory with the key.
-        let (spec, parent) =
-            (self.shims.guards.dir(sandbox_id).spec(), self.shims.guards.data_dir.join("sandboxes"));
+        let spec = self.shims.guards.dir(sandbox_id).spec();
+        let parent = self.shims.guards.data_dir.join("sandboxes");
         blocking(move || {
             File::open(&spec).and_then(|file| file.sync_all()).map_err(FileFault::of("fsync", &spec))?;
             files::sync_dir(&parent)

@@ -231,7 +231,8 @@ async fn watch_until_released<G: Guarded>(
     handle: Arc<GuardHandle>,
     gone: impl Future<Output = ()>,
 ) {
-    let (id, guards) = (handle.sandbox_id.clone(), shared.guards());
+    let id = handle.sandbox_id.clone();
+    let guards = shared.guards();
     let exit = tokio::select! {
         // The guard keeps running, and the next agent recovers it.
         () = guards.released.cancelled() => return,

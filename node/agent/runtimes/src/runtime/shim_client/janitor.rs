@@ -90,7 +90,8 @@ pub(in crate::runtime) async fn sweep<G: Guarded>(shared: &Arc<G>) -> Result<Swe
 impl Guards {
     /// The resources in the guards' directories.
     pub(in crate::runtime) async fn traces(&self) -> Result<Traces, RuntimeFault> {
-        let (data_dir, networks) = (self.data_dir.clone(), self.networks.found().await?);
+        let data_dir = self.data_dir.clone();
+        let networks = self.networks.found().await?;
         blocking(move || {
             let mut traces: Traces =
                 networks.into_iter().map(|id| (id, BTreeSet::from(["network"]))).collect();

@@ -268,7 +268,8 @@ impl Guards {
 
     /// Stops a guard that has no workload, if there is one.
     pub(super) async fn dismiss(&self, sandbox_id: &str) -> Result<(), RuntimeFault> {
-        let (dir, id) = (self.dir(sandbox_id), sandbox_id.to_owned());
+        let dir = self.dir(sandbox_id);
+        let id = sandbox_id.to_owned();
         blocking(move || {
             if let Some((_, process)) = live_guard(&id, &dir)? {
                 process.signal(Signal::SIGKILL);

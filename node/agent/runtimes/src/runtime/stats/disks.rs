@@ -75,7 +75,8 @@ pub(in crate::runtime) async fn volumes(
     let Some(manager) = volumes.manager().filter(|_| !sandbox.volumes.is_empty()) else { return Vec::new() };
     let mut mounted = Vec::new();
     for volume in &sandbox.volumes {
-        let (id, attachment) = (&volume.volume_id, volume.attachment);
+        let id = &volume.volume_id;
+        let attachment = volume.attachment;
         let source = manager.mounted_at(id, attachment).or_else(|| manager.raw_image(id, attachment));
         let Some(source) = source else { continue };
         match volume.kind {
@@ -106,7 +107,8 @@ mod tests {
 
     #[test]
     fn links_add_nothing_to_a_directory() {
-        let (dir, outside) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let dir = tempfile::tempdir().unwrap();
+        let outside = tempfile::tempdir().unwrap();
         let content: Vec<u8> = std::iter::repeat_with(rand::random).take(1 << 18).collect();
         fs::write(outside.path().join("file"), &content).unwrap();
         fs::create_dir(dir.path().join("inner")).unwrap();

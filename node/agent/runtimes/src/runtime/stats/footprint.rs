@@ -34,7 +34,9 @@ impl Footprint {
     /// it returns what it has found so far.
     pub(in crate::runtime) fn below(tops: Vec<PathBuf>, limit: Duration) -> Self {
         let device = tops.iter().find_map(|top| Some(fs::symlink_metadata(top).ok()?.dev()));
-        let (began, mut bytes, mut inodes) = (Instant::now(), 0, 0.0_f64);
+        let began = Instant::now();
+        let mut bytes = 0;
+        let mut inodes = 0.0_f64;
         let mut pending: Vec<_> = tops.into_iter().map(|top| (top, None::<Rc<File>>, 0)).collect();
         'scan: while let Some((mut dir, mut anchor, mut anchors)) = pending.pop() {
             if dir.as_os_str().len() > LONGEST_PATH
@@ -42,7 +44,8 @@ impl Footprint {
                 && let Ok(open) = File::options().read(true).custom_flags(nix::libc::O_DIRECTORY).open(&dir)
             {
                 dir = format!("/proc/self/fd/{}", open.as_raw_fd()).into();
-                (anchor, anchors) = (Some(Rc::new(open)), anchors + 1);
+                anchor = Some(Rc::new(open));
+                anchors = anchors + 1;
             }
             // The sandbox may remove files meanwhile.
             for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
@@ -66,7 +69,8 @@ impl Footprint {
     pub(crate) fn unlinked(group: &Group, disk: &Path) -> Self {
         // An overlay has device numbers of its own, but reports the size of the file system below it.
         let size = |path: &Path| rustix::fs::statvfs(path).ok().map(|found| found.f_blocks);
-        let (began, ours) = (Instant::now(), size(disk));
+        let began = Instant::now();
+        let ours = size(disk);
         let members = group.members().unwrap_or_default();
         let open = members.iter().flat_map(|pid| fs::read_dir(format!("/proc/{pid}/fd"))).flatten().flatten();
         let files: HashMap<u64, u64> = open
@@ -91,7 +95,8 @@ mod tests {
     #[test]
     fn a_scan_reaches_files_beyond_the_longest_path() {
         let dir = tempfile::tempdir().unwrap();
-        let (tree, outer) = (dir.path().join("tree"), dir.path().join("outer"));
+        let tree = dir.path().join("tree");
+        let outer = dir.path().join("outer");
         fs::write(&tree, "x").unwrap();
         for _ in 0..60 {
             fs::create_dir(&outer).unwrap();

@@ -74,7 +74,8 @@ impl Meter {
             return Err(format!("process_limit needs the runtime class {DEFAULT_CLASS}, not {class}"));
         }
         // The supervisor needs one for the command's monitor.
-        let (groups, more) = (self.groups.clone(), limits.processes + 1);
+        let groups = self.groups.clone();
+        let more = limits.processes + 1;
         self.task_limit =
             Some(blocking(move || groups.limit_tasks(more)).await.ok_or_else(|| lacks("process_limit"))?);
         Ok(())
@@ -82,7 +83,8 @@ impl Meter {
 
     /// The CPU time so far.
     pub async fn cpu_time(&self) -> Option<Duration> {
-        let (groups, subject) = (self.groups.clone(), self.subject.clone());
+        let groups = self.groups.clone();
+        let subject = self.subject.clone();
         blocking(move || groups.cpu_time().or_else(|| summed_cpu_time(&subject)))
             .await?
             .checked_sub(self.cpu_time?)

@@ -82,7 +82,8 @@ pub(super) async fn measure(
     disks: impl Future<Output = Vec<v1::DiskUsage>>,
 ) -> Result<v1::SandboxStats, ExecError> {
     let take = || {
-        let (sandbox_id, subject) = (sandbox.sandbox_id.clone(), subject.clone());
+        let sandbox_id = sandbox.sandbox_id.clone();
+        let subject = subject.clone();
         blocking(move || sample(&sandbox_id, subject).map(|sample| (sample, Instant::now())))
     };
     let samples = async {

@@ -18,7 +18,8 @@ pub(super) fn sample(
     let reaped = |stat: &Stat| (stat.cutime + stat.cstime) as u64;
     // The shim reaps the sandbox's orphans, but is no part of it.
     let mut ticks = reaped(&Process::new(shim.pid).and_then(|shim| shim.stat()).map_err(io::Error::other)?);
-    let (mut pages, mut tasks) = (0, 0);
+    let mut pages = 0;
+    let mut tasks = 0;
     for (stat, _) in members_given(spec, Some(shim), marked)? {
         ticks += stat.utime + stat.stime + reaped(&stat);
         pages += stat.rss;

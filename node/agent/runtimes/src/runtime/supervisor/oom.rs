@@ -45,7 +45,8 @@ impl OomKills {
         if exits.is_empty() {
             return;
         }
-        let (counters, before) = (self.counters.clone(), if is_new { self.before } else { 0 });
+        let counters = self.counters.clone();
+        let before = if is_new { self.before } else { 0 };
         let has_risen = self.in_guest || blocking(move || count(&counters)).await > before;
         for (exit_code, usage) in exits {
             if !has_risen || exit_code != 128 + Signal::SIGKILL as i32 {

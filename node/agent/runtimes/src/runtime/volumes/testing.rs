@@ -73,7 +73,8 @@ impl Leader {
         volume: &VolumeSpec,
     ) -> VolumeSpec {
         let assignment = self.assignment(volume);
-        (assignment.attachment, assignment.detached) = (assignment.attachment + 1, false);
+        assignment.attachment = assignment.attachment + 1;
+        assignment.detached = false;
         let attachment = assignment.attachment;
         self.send(runtime);
         VolumeSpec { attachment, ..volume.clone() }

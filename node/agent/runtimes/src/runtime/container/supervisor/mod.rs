@@ -23,7 +23,8 @@ pub(in crate::runtime) const RELAY_GRACE: Duration = Duration::from_secs(1);
 ///
 /// The container's root controls the path. So no link is followed, and the listener must be a process of the container.
 pub(in crate::runtime) fn open_socket(host: Host) -> io::Result<UnixStream> {
-    let (path, resolve) = (SOCKET.trim_start_matches('/'), ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS);
+    let path = SOCKET.trim_start_matches('/');
+    let resolve = ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS;
     let file = openat2(host.root()?, path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty(), resolve)?;
     let socket = supervisor::connect(supervisor::path_of(file.as_fd()))?;
     let peer = nix::sys::socket::getsockopt(&socket, nix::sys::socket::sockopt::PeerCredentials)?.pid();

@@ -47,7 +47,8 @@ impl Current {
 
 impl Copies {
     pub(in crate::runtime) fn new(data_dir: &Path, program: &Path, boot_id: &str) -> Self {
-        let (program, boot_id) = (program.to_owned(), boot_id.to_owned());
+        let program = program.to_owned();
+        let boot_id = boot_id.to_owned();
         Self { parent: data_dir.join("supervisors"), program, boot_id, current: Mutex::default() }
     }
 
@@ -89,7 +90,8 @@ impl Copies {
     fn copy(&self, program: &Path) -> Result<String, FileFault> {
         let source = Source::open(program).map_err(FileFault::of("inspect", program))?;
         let name = source.name(&self.boot_id).map_err(FileFault::of("inspect", program))?;
-        let (path, partial) = (self.path(&name), self.path(PARTIAL));
+        let path = self.path(&name);
+        let partial = self.path(PARTIAL);
         if !path.exists() {
             files::create_private_directory(&self.parent)?;
             files::remove(&partial)?;
@@ -111,7 +113,8 @@ impl Copies {
 
     /// Removes the copies that are neither in use nor current. Blocks.
     pub(in crate::runtime) fn remove_unused(&self, used: &HashSet<String>) -> Result<(), FileFault> {
-        let (others, partial) = (self.others(), self.path(PARTIAL));
+        let others = self.others();
+        let partial = self.path(PARTIAL);
         let current = self.current.lock();
         files::remove(&partial)?;
         for name in others {
@@ -148,8 +151,10 @@ mod tests {
     fn a_copy_runs_with_its_own_libraries_and_is_removed_when_unused() {
         let dir = tempfile::tempdir().unwrap();
         let copies = |boot_id| Copies::new(dir.path(), Path::new("/bin/sh"), boot_id);
-        let (old, new) = (copies("first"), copies("second"));
-        let (old_name, name) = (old.current().unwrap(), new.current().unwrap());
+        let old = copies("first");
+        let new = copies("second");
+        let old_name = old.current().unwrap();
+        let name = new.current().unwrap();
         assert_eq!(copies("second").current().unwrap(), name, "a restarted agent finds its copy");
 
         let path = new.path(&name);

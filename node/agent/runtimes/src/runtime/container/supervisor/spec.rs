@@ -145,7 +145,8 @@ mod tests {
         let process = &supervised["process"];
         assert_eq!((program(process), &process["user"]["uid"]), ("/.sandkeeper/ld.so", &json!(0)));
         assert!(process["capabilities"]["effective"].as_array().unwrap().contains(&json!("CAP_SETUID")));
-        let (arguments, variables) = (process["args"].to_string(), process["env"].to_string());
+        let arguments = process["args"].to_string();
+        let variables = process["env"].to_string();
         assert!(!arguments.contains("secret") && !arguments.contains("httpd"), "{arguments}");
         assert!(variables.contains("\"TOKEN=secret") && !variables.contains("\"LD_PRELOAD"), "{variables}");
         assert!(supervised["mounts"][0]["options"].as_array().unwrap().contains(&json!("ro")));

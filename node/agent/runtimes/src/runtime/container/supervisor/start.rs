@@ -43,7 +43,8 @@ impl StartReport {
 
     /// Waits until the workload of a container of `image` runs, and its supervisor listens.
     pub(in crate::runtime) async fn wait(self, image: &str) -> Result<(), StartError> {
-        let (mut reader, mut line) = (BufReader::new(self.fifo.take(MAX_LINE_BYTES)), Vec::new());
+        let mut reader = BufReader::new(self.fifo.take(MAX_LINE_BYTES));
+        let mut line = Vec::new();
         let failed =
             |reason: &str| StartError::Here(format!("cannot start the container's supervisor: {reason}"));
         let read = timeout(DEADLINE, reader.read_until(b'\n', &mut line)).await;

@@ -82,7 +82,8 @@ async fn start(
     }
     let dir = shims.guards.dir(&spec.sandbox_id);
     let work = spec.working_dir.is_empty().then(|| shims.work(&spec.sandbox_id));
-    let (instructions, sandbox) = (first.clone(), Arc::clone(&spec));
+    let instructions = first.clone();
+    let sandbox = Arc::clone(&spec);
     let prepare = move || {
         shim_client::prepare(&dir, &instructions)?;
         // The agent has already chosen among the host's bundles.
@@ -96,7 +97,8 @@ async fn start(
     let attached = shims.guards.attach(&spec).await.map_err(CreateError::Here)?;
     shims.guards.networks.connect(&spec).await.map_err(CreateError::Here)?;
     let id = spec.sandbox_id.clone();
-    let (starting, config) = (Arc::clone(shims), config.clone());
+    let starting = Arc::clone(shims);
+    let config = config.clone();
     let spec = blocking(move || shim_spec(&starting, &config, &spec, attached, mounted)).await;
     shims.start(spec).await?.watch(shims, &id, first).map_err(CreateError::Here)
 }

@@ -58,7 +58,8 @@ impl BuildDisk {
         if self.max_bytes == 0 {
             return Ok(());
         }
-        let (began, directories) = (Instant::now(), self.directories());
+        let began = Instant::now();
+        let directories = self.directories();
         let holders = self.group.as_ref().zip(directories.first().and_then(|first| first.parent()));
         let unlinked = holders.map(|(group, disk)| Footprint::unlinked(group, disk)).unwrap_or_default();
         let used = Footprint::below(directories, Footprint::TIME_LIMIT).plus(unlinked);

@@ -39,7 +39,8 @@ impl Fetch {
 
     pub(super) fn of_url(url: &str, task: &v1::BuildTask) -> io::Result<Self> {
         let url = parse(url)?;
-        let (mut fetch, host) = (Self::new(&url, task), url.host_str().unwrap_or_default());
+        let mut fetch = Self::new(&url, task);
+        let host = url.host_str().unwrap_or_default();
         let token = secret(task, &format!("HTTP_AUTH_TOKEN_{host}"))?.map(|token| format!("Bearer {token}"));
         let header = token.or(secret(task, &format!("HTTP_AUTH_HEADER_{host}"))?);
         fetch.env.extend(header.map(|value| format!("{}={value}", download::AUTHORIZATION)));
@@ -64,7 +65,8 @@ impl Fetch {
                 format!("GIT_CONFIG_VALUE_{index}={value}"),
             ]);
         }
-        let (count, reference) = (config.len().to_string(), repository.reference.as_str());
+        let count = config.len().to_string();
+        let reference = repository.reference.as_str();
         let variables = [
             ("PATH", "/usr/local/bin:/usr/bin:/bin"),
             ("GIT_ALLOW_PROTOCOL", "http:https:git"),

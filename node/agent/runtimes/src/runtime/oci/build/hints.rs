@@ -86,7 +86,8 @@ impl<'a> Evidence<'a> {
         }
         let output = String::from_utf8_lossy(self.output.make_contiguous()).to_lowercase();
         let mentions = |errors: &[&str]| errors.iter().any(|error| output.contains(error));
-        let (networks, mut hints) = (&containers.shims.guards.networks, Vec::new());
+        let networks = &containers.shims.guards.networks;
+        let mut hints = Vec::new();
         if network {
             let limitation =
                 || mentions(NETWORK_ERRORS).then(|| networks.egress_limitation(sandbox)).flatten();

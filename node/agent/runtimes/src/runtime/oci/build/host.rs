@@ -201,7 +201,8 @@ impl Host for BuildHost<'_> {
     fn fetch_blob(&self, digest: &str, to: &Path) -> io::Result<()> {
         let failed =
             |why: &str| io::Error::other(format!("cannot download {digest} from the cluster: {why}"));
-        let (mut file, mut hash) = (File::create(to)?, Context::new(&SHA256));
+        let mut file = File::create(to)?;
+        let mut hash = Context::new(&SHA256);
         let mut pieces = self.store.cluster.download(&self.sandbox.namespace, digest, 0);
         while let Some(piece) =
             self.wait(self.deadline, pieces.try_next())?.map_err(|status| failed(status.message()))?
@@ -298,7 +299,8 @@ impl Host for BuildHost<'_> {
 /// Whether these trees take more than [`LARGE`] bytes. Each entry counts, which bounds the search.
 fn is_large(tops: &[&Path]) -> bool {
     const ENTRY_BYTES: u64 = 4_096;
-    let (mut left, mut bytes) = (tops.iter().map(|top| top.to_path_buf()).collect::<Vec<_>>(), 0);
+    let mut left = tops.iter().map(|top| top.to_path_buf()).collect::<Vec<_>>();
+    let mut bytes = 0;
     while let Some(path) = left.pop() {
         let Ok(found) = path.symlink_metadata() else { continue };
         bytes += (found.blocks() * 512).max(ENTRY_BYTES);

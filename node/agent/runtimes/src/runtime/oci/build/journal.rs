@@ -31,8 +31,12 @@ impl Journal {
     /// Begins a run, which is idle at first.
     pub(super) fn open(path: &Path) -> io::Result<Self> {
         let mut file = File::options().read(true).append(true).create(true).open(path)?;
-        let (earlier, now) = (io::read_to_string(&file)?, BootTime::now());
-        let (mut done, mut age, mut crashes, mut is_busy) = (HashSet::new(), None, 0, false);
+        let earlier = io::read_to_string(&file)?;
+        let now = BootTime::now();
+        let mut done = HashSet::new();
+        let mut age = None;
+        let mut crashes = 0;
+        let mut is_busy = false;
         for line in earlier.lines() {
             match line.split_once(' ').unwrap_or((line, "")) {
                 ("run", nanos) => {

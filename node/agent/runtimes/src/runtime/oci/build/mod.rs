@@ -80,8 +80,10 @@ impl Containers {
         let store = self.images.for_builds().ok_or("the agent is not connected to a cluster")?;
         let guard = self.shims.guards.handle(&sandbox.sandbox_id).ok_or("the build's sandbox has ended")?;
         let cancelled = guard.liveness().ended.child_token();
-        let (_cancel_on_drop, containers) = (cancelled.clone().drop_guard(), Arc::clone(self));
-        let (dir, continued) = (self.shims.guards.dir(&sandbox.sandbox_id), log.clone());
+        let _cancel_on_drop = cancelled.clone().drop_guard();
+        let containers = Arc::clone(self);
+        let dir = self.shims.guards.dir(&sandbox.sandbox_id);
+        let continued = log.clone();
         let journal = blocking(move || resume(dir.path(), &continued)).await;
         let journal =
             journal.map_err(|error| format!("cannot open the build's files on its agent: {error}"))?;

@@ -21,7 +21,8 @@ pub(super) fn apply(
             && !options.extra_hosts.is_empty()
             && let Some(source) = mount["source"].as_str()
         {
-            let (mut hosts, path) = (fs::read_to_string(source)?, dir.join("hosts"));
+            let mut hosts = fs::read_to_string(source)?;
+            let path = dir.join("hosts");
             for (name, address) in options.extra_hosts.iter().filter_map(|entry| entry.split_once('=')) {
                 hosts.extend([address, "\t", name, "\n"]);
             }

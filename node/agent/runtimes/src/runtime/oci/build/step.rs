@@ -69,11 +69,11 @@ impl<'a> Step<'a> {
         runtime: &'a Handle,
     ) -> io::Result<Self> {
         let ended = || io::Error::other("the build's sandbox has ended");
-        let (parent, id) =
-            (containers.shims.guards.dir(&sandbox.sandbox_id), format!("{PREFIX}{}", Uuid::new_v4()));
+        let parent = containers.shims.guards.dir(&sandbox.sandbox_id);
+        let id = format!("{PREFIX}{}", Uuid::new_v4());
         let mut shim = parent.read_spec()?.ok_or_else(ended)?;
-        let (idle, dir) =
-            (shim.container.take().ok_or_else(ended)?, SandboxDir::new(parent.path().join(&id)));
+        let idle = shim.container.take().ok_or_else(ended)?;
+        let dir = SandboxDir::new(parent.path().join(&id));
         fs::create_dir(dir.path())?;
         Ok(Self { containers, runtime, id, dir, shim, idle })
     }
@@ -84,7 +84,8 @@ impl<'a> Step<'a> {
         root: Overlay,
         options: Option<&v1::BuildOptions>,
     ) -> io::Result<()> {
-        let (dir, sandbox) = (self.dir.path(), &self.shim.sandbox);
+        let dir = self.dir.path();
+        let sandbox = &self.shim.sandbox;
         let root = trust::with_sudo_rule(dir, sandbox, self.containers.ids.host(0), root)?;
         let mut config = self.prepare(root, &command.user, &command.mounts, command.network)?;
         if let Some(options) = options {
@@ -165,7 +166,8 @@ impl<'a> Step<'a> {
             container.rootfs = self.dir.path().join("rootfs");
             fs::create_dir(&container.rootfs)?;
         }
-        let (mut image, mut settings) = (Image::scratch(), Config::default());
+        let mut image = Image::scratch();
+        let mut settings = Config::default();
         settings.set_user(Some(user.to_owned()));
         image.config.set_config(Some(settings));
         let inputs = Inputs { image: Arc::new(image), disk: None, machine: None, binds: Vec::new() };
@@ -198,7 +200,9 @@ impl<'a> Step<'a> {
         check: &dyn Fn() -> io::Result<()>,
         output: &mut dyn FnMut(&[u8]),
     ) -> io::Result<i32> {
-        let ((socket, theirs), (reader, writer), spec) = (UnixStream::pair()?, io::pipe()?, self.dir.spec());
+        let (socket, theirs) = UnixStream::pair()?;
+        let (reader, writer) = io::pipe()?;
+        let spec = self.dir.spec();
         let arguments = [OsStr::new("sandkeeper"), shim::STEP.as_ref(), "--spec".as_ref(), spec.as_ref()];
         let streams = [theirs.as_fd(), writer.as_fd(), writer.as_fd()];
         self.containers.shims.guards.fork_client.start(&arguments, streams)?;

@@ -40,7 +40,8 @@ const CPU_FEATURES: &str = "adx aes amx_tile avx avx2 avx512_bf16 avx512_vnni av
 /// Runs CRIU to its end. It outlives this process, because an interrupted dump can damage the container.
 pub(super) fn run(command: &mut Command, log: &Path, timeout: Duration) -> io::Result<()> {
     command.args(OPTIONS).arg("--log-file").arg(log).stdout(Stdio::null()).stderr(Stdio::null());
-    let (mut criu, deadline) = (command.process_group(0).spawn()?, Instant::now() + timeout);
+    let mut criu = command.process_group(0).spawn()?;
+    let deadline = Instant::now() + timeout;
     loop {
         match criu.try_wait()? {
             Some(status) if status.success() => return Ok(()),

@@ -34,7 +34,8 @@ pub(super) fn seal(dir: &Path, image: &Path) -> io::Result<Key> {
     };
     std::thread::scope(|scope| {
         let archiving = std::thread::Builder::new().spawn_scoped(scope, archive)?;
-        let (key, archived) = (memory::write(reader, &file), joined(archiving));
+        let key = memory::write(reader, &file);
+        let archived = joined(archiving);
         // If the image failed first, its error is the cause.
         key.and_then(|key| archived.map(|()| key))
     })
@@ -80,7 +81,8 @@ mod tests {
     #[test]
     fn only_an_unchanged_image_opens_with_its_own_key() {
         let root = tempfile::tempdir().unwrap();
-        let (files, image) = (root.path().join("files"), root.path().join("image"));
+        let files = root.path().join("files");
+        let image = root.path().join("image");
         let pages: Vec<u8> = (0..3_000_000_u32).map(|index| (index % 251) as u8).collect();
         fs::create_dir(&files).unwrap();
         fs::write(files.join("pages-1.img"), &pages).unwrap();

@@ -35,8 +35,8 @@ impl Containers {
         (config, environment): (&Value, &Value),
         groups: &[Group],
     ) -> Result<(), StartError> {
-        let (saver, dir) =
-            (self.saver().map_err(StartError::Here)?, self.shims.guards.dir(&sandbox.sandbox_id));
+        let saver = self.saver().map_err(StartError::Here)?;
+        let dir = self.shims.guards.dir(&sandbox.sandbox_id);
         let machine = inputs.machine.clone().ok_or("--save-memory needs a machine volume".to_owned())?;
         if !container.reports_start {
             return Err("--save-memory cannot be combined with an image that has its own init"
@@ -53,10 +53,13 @@ impl Containers {
         sources.insert(MOUNT.into(), machine.join(SUPERVISOR));
         let variables = environment.as_array().into_iter().flatten().filter_map(Value::as_str);
         let variables: String = variables.flat_map(|variable| [variable, "\0"]).collect();
-        let (key, program) = (Key::from_slice(key).expect("a key has 32 bytes"), saver.criu.clone());
-        let (_turn, check) = (saver.turns.acquire().await, self.space_check());
+        let key = Key::from_slice(key).expect("a key has 32 bytes");
+        let program = saver.criu.clone();
+        let _turn = saver.turns.acquire().await;
+        let check = self.space_check();
         let prepared = blocking(move || {
-            let (files, memory_image) = (dir.path().join(FILES), machine.join(MEMORY_IMAGE));
+            let files = dir.path().join(FILES);
+            let memory_image = machine.join(MEMORY_IMAGE);
             DirBuilder::new().mode(0o700).create(&files)?;
             image::open(&memory_image, &key, &files, check)?;
             let manifest = Manifest::parse(&fs::read(files.join(MANIFEST))?)?;

@@ -41,7 +41,8 @@ impl Containers {
     pub(in crate::runtime) async fn save(self: Arc<Self>, sandbox_id: String) -> io::Result<()> {
         let turn = Arc::clone(&self.saver().map_err(io::Error::other)?.turns).acquire_owned().await;
         blocking(move || {
-            let (_turn, dir) = (turn, self.shims.guards.dir(&sandbox_id));
+            let _turn = turn;
+            let dir = self.shims.guards.dir(&sandbox_id);
             let lock = FreezerLock::take(&dir).map_err(failed)?;
             let spec = dir.read_spec()?.ok_or(ErrorKind::NotFound)?;
             let freezer = Freezer::among(&spec.groups).ok_or(ErrorKind::NotFound)?;
@@ -152,7 +153,8 @@ fn dump(
     let pid = dir.read_first_process()?.ok_or(ErrorKind::NotFound)?.pid;
     let link =
         |name: &str| fs::read_link(format!("/proc/{pid}/{name}")).map(|target| target.display().to_string());
-    let (files, Freezer::V1(group) | Freezer::V2(group)) = (dir.path().join(FILES), freezer);
+    let files = dir.path().join(FILES);
+    let (Freezer::V1(group) | Freezer::V2(group)) = freezer;
     let mounts = mounts::find(pid, &serde_json::from_slice(&fs::read(dir.oci_config())?)?)?;
     let read = |name: &str| Ok((name.to_owned(), fs::read_to_string(dir.path().join(name))?));
     let mut manifest = Manifest {

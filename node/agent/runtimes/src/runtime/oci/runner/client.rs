@@ -111,15 +111,22 @@ impl<'a> Runner<'a> {
         mut clock: Clock<'_>,
         stop: Option<&CancellationToken>,
     ) -> io::Result<(Measured, Vec<(String, File)>)> {
-        let (limits, groups) = (&run.limits, self.groups.create(&run.limits)?);
+        let limits = &run.limits;
+        let groups = self.groups.create(&run.limits)?;
         // The command could reopen a pipe, and take the data that `poll` has announced.
         pipes.iter().try_for_each(|(pipe, _)| rustix::io::ioctl_fionbio(pipe, true))?;
         let socket = self.request(Action::Run(run.clone().into()), &groups, &files)?;
         drop(files);
-        let (began, mut checked) = (Instant::now(), Instant::now());
-        let (counters, most) = (&groups.counters, limits.output.unwrap_or(u64::MAX));
-        let (mut piped, mut written, mut report) = (0, 0, Report::default());
-        let (mut lost_time, mut is_overdue, mut was_thrashing) = (Duration::ZERO, false, false);
+        let began = Instant::now();
+        let mut checked = Instant::now();
+        let counters = &groups.counters;
+        let most = limits.output.unwrap_or(u64::MAX);
+        let mut piped = 0;
+        let mut written = 0;
+        let mut report = Report::default();
+        let mut lost_time = Duration::ZERO;
+        let mut is_overdue = false;
+        let mut was_thrashing = false;
         let outcome = loop {
             let sinks: &mut [Sink<'_>] = if piped > most { &mut [] } else { &mut pipes };
             if report.outcome.is_none() && wait(&socket, sinks)? {
@@ -177,7 +184,8 @@ impl<'a> Runner<'a> {
                 || was_thrashing
                 || self.was_killed(&groups)?.unwrap_or(report.peak_memory > limits.memory),
         };
-        let (wall_time, output_bytes) = (report.wall_time, piped + written);
+        let wall_time = report.wall_time;
+        let output_bytes = piped + written;
         Ok((Measured { outcome, wall_time, lost_time, used, output_bytes }, until_closed(&socket)?))
     }
 
@@ -204,7 +212,8 @@ fn wait(socket: &UnixStream, sinks: &[Sink<'_>]) -> io::Result<bool> {
 
 /// Reads once from each pipe, and returns the number of bytes from each.
 fn copy(sinks: &mut [Sink<'_>]) -> io::Result<[u64; 2]> {
-    let (mut buffer, mut copied) = (vec![0; 64 * 1024], [0; 2]);
+    let mut buffer = vec![0; 64 * 1024];
+    let mut copied = [0; 2];
     for ((pipe, sink), copied) in sinks.iter_mut().zip(&mut copied) {
         match pipe.read(&mut buffer) {
             Ok(count) => {

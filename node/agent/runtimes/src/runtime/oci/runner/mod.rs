@@ -73,7 +73,8 @@ pub struct Runners {
 impl Containers {
     /// See [`crate::runtime::Tasks::runners`].
     pub(in crate::runtime) fn runners(&self, sandbox_id: &str, user: &str) -> io::Result<RunnersSpec> {
-        let (dir, ended) = (self.shims.guards.dir(sandbox_id), || io::Error::other("the sandbox has ended"));
+        let dir = self.shims.guards.dir(sandbox_id);
+        let ended = || io::Error::other("the sandbox has ended");
         let (spec, first) = dir.read_spec()?.zip(dir.read_first_process()?).ok_or_else(ended)?;
         let container = spec.container.ok_or_else(|| io::Error::other("the sandbox has no image"))?;
         if container.program.flavor == Flavor::Runsc
