@@ -147,8 +147,8 @@ impl SharedShim {
     }
 
     pub async fn connect_to(&self, process: ShimProcess) -> io::Result<UnixStream> {
-        let (path, deadline) =
-            (format!("{}-{}.sock", self.prefix(), name_of(process)), Instant::now() + CONNECT_TIMEOUT);
+        let path = format!("{}-{}.sock", self.prefix(), name_of(process));
+        let deadline = Instant::now() + CONNECT_TIMEOUT;
         loop {
             match UnixStream::connect(&path).await {
                 Err(error) if error.kind() == ErrorKind::WouldBlock && Instant::now() < deadline => {
@@ -161,11 +161,13 @@ impl SharedShim {
 
     /// Starts a shim. Its standard input is the returned pipe, and its standard output is its listener.
     pub async fn start(&self) -> io::Result<(ShimProcess, PipeWriter)> {
-        let (mut command, prefix) = (Command::new(&self.program), self.prefix());
+        let mut command = Command::new(&self.program);
+        let prefix = self.prefix();
         command.arg0("sandkeeper").arg(self.stage).arg(&self.data_dir).env_clear();
         blocking(move || {
             let given = |name| Some((name, std::env::var_os(name)?));
-            let ((reader, lifeline), unnamed) = (io::pipe()?, format!("{prefix}.new"));
+            let (reader, lifeline) = io::pipe()?;
+            let unnamed = format!("{prefix}.new");
             // If this fails for a file that exists, so does the next call.
             let _ = fs::remove_file(&unnamed);
             let listener = OwnedFd::from(UnixListener::bind(&unnamed)?);

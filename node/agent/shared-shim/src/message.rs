@@ -26,7 +26,8 @@ pub async fn send(
     body: &impl Message,
     files: Vec<OwnedFd>,
 ) -> io::Result<()> {
-    let (header, mut bytes) = (serde_json::to_vec(header)?, Vec::new());
+    let header = serde_json::to_vec(header)?;
+    let mut bytes = Vec::new();
     bytes.put_u32(header.len() as u32);
     bytes.put_u32(body.encoded_len() as u32);
     bytes.extend(header);
@@ -57,7 +58,8 @@ async fn write(socket: &mut UnixStream, bytes: &[u8], files: Vec<OwnedFd>) -> io
 }
 
 async fn read(socket: &mut UnixStream) -> io::Result<(Bytes, Bytes, Vec<OwnedFd>)> {
-    let (mut lengths, mut files) = ([0; 8], Vec::new());
+    let mut lengths = [0; 8];
+    let mut files = Vec::new();
     let first = || {
         let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(MAX_FILES))];
         let mut attached = RecvAncillaryBuffer::new(&mut space);
@@ -73,7 +75,8 @@ async fn read(socket: &mut UnixStream) -> io::Result<(Bytes, Bytes, Vec<OwnedFd>
     let received = socket.async_io(Interest::READABLE, first).await?;
     socket.read_exact(&mut lengths[received..]).await?;
     let mut lengths = &lengths[..];
-    let (header, body) = (lengths.get_u32() as usize, lengths.get_u32() as usize);
+    let header = lengths.get_u32() as usize;
+    let body = lengths.get_u32() as usize;
     if header + body > MAX_BYTES {
         return Err(ErrorKind::InvalidData.into());
     }

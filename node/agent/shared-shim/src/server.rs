@@ -70,7 +70,8 @@ pub async fn accept(listener: &UnixListener) -> UnixStream {
 /// Serves each connection in a task, until the agent is gone and all of them have finished. An error only closes its
 /// connection.
 pub async fn serve(handle: impl Fn(UnixStream) -> BoxFuture<'static, io::Result<()>>) -> io::Result<()> {
-    let (listener, tasks) = (listener()?, TaskTracker::new());
+    let listener = listener()?;
+    let tasks = TaskTracker::new();
     let mut lifeline = pipe::Receiver::from_owned_fd(io::stdin().as_fd().try_clone_to_owned()?)?;
     loop {
         tokio::select! {
