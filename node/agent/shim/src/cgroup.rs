@@ -384,7 +384,8 @@ impl Group {
     /// Does [`Self::allow_children`] by moving its processes to the child `leaf`.
     pub(super) fn move_to_leaf(&self, leaf: &str) -> io::Result<()> {
         const ATTEMPTS: u32 = 1_000;
-        let (control, leaf) = (self.path.join("cgroup.subtree_control"), self.path.join(leaf));
+        let control = self.path.join("cgroup.subtree_control");
+        let leaf = self.path.join(leaf);
         if !control.exists() {
             return Ok(());
         }

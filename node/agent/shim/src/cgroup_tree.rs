@@ -68,7 +68,8 @@ mod tests {
     #[test]
     fn a_tree_beyond_the_longest_path_is_removed_innermost_first() {
         let dir = tempfile::tempdir().unwrap();
-        let (tree, outer) = (dir.path().join("tree"), dir.path().join("outer"));
+        let tree = dir.path().join("tree");
+        let outer = dir.path().join("outer");
         fs::create_dir(&tree).unwrap();
         for _ in 0..40 {
             fs::create_dir_all(outer.join("sibling")).unwrap();

@@ -23,7 +23,8 @@ pub(super) fn detach_from_parent(link: &impl AsFd) -> Result<(), StageError> {
     SigSet::empty().thread_set_mask().map_err(StageError::of("cannot unblock signals"))?;
     prctl::set_pdeathsig(Signal::SIGKILL).map_err(StageError::of("cannot set the parent-death signal"))?;
     // If the parent has already died, the other end is closed.
-    let (mut other, now) = ([PollFd::new(link, PollFlags::empty())], Timespec { tv_sec: 0, tv_nsec: 0 });
+    let mut other = [PollFd::new(link, PollFlags::empty())];
+    let now = Timespec { tv_sec: 0, tv_nsec: 0 };
     poll(&mut other, Some(&now)).map_err(StageError::of("cannot poll the parent process"))?;
     if other[0].revents().intersects(PollFlags::ERR | PollFlags::HUP) {
         let what = "the parent process has exited".to_owned();

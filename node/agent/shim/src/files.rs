@@ -255,7 +255,8 @@ impl Instructions {
         if self.lease != lease {
             // New terms come from a leader for which this generation is current. So the sandbox was not
             // reassigned under the old terms, and only the new ones count.
-            (self.lease, self.leased_since) = (lease, BootTime::now());
+            self.lease = lease;
+            self.leased_since = BootTime::now();
         }
     }
 }

@@ -97,7 +97,8 @@ fn copy_output(dir: &SandboxDir, spec: &GuardSpec) -> Result<Receiver<()>, Stage
         Err(error) => return Err(StageError::of(failed())(error)),
     };
     fcntl(&output, FcntlArg::F_SETFL(OFlag::empty())).map_err(StageError::of(failed()))?;
-    let (log, limit) = (spec.log.clone(), spec.log_bytes);
+    let log = spec.log.clone();
+    let limit = spec.log_bytes;
     std::thread::spawn(move || {
         copy(output, &log, limit);
         drop(sender);

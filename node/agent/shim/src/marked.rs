@@ -81,7 +81,8 @@ pub fn members_given(
 
 /// Has a helper list the marked processes. From inside a user namespace, the environment of others is unreadable.
 fn list_outside(client: &ForkClient, id: &str, generation: &str) -> io::Result<HashSet<i32>> {
-    let ((reader, writer), null) = (io::pipe()?, nothing()?);
+    let (reader, writer) = io::pipe()?;
+    let null = nothing()?;
     client.start(
         &["sandkeeper", MARKED, id, generation].map(OsStr::new),
         [null.as_fd(), writer.as_fd(), null.as_fd()],

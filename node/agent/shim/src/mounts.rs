@@ -168,7 +168,8 @@ fn split_at_missing(path: &Path) -> io::Result<(PathBuf, &Path)> {
 
 /// Covers `dir` with a tmpfs that has the same entries, and returns the device number of the tmpfs.
 fn cover(dir: &Path, size: Option<Tmpfs>) -> io::Result<u64> {
-    let (original, cover) = (fs::metadata(dir)?, Path::new(COVER));
+    let original = fs::metadata(dir)?;
+    let cover = Path::new(COVER);
     // Inodes are not limited, because each entry needs one.
     let size = size.map(|size| format!(",size={}", size.bytes())).unwrap_or_default();
     let options =

@@ -35,7 +35,8 @@ pub(super) struct OomWatch {
 impl OomWatch {
     /// Starts to watch the container whose first process is `pid`.
     pub(super) fn start(groups: &[Group], pid: i32) -> Self {
-        let (group, survived) = (groups.first().cloned(), Arc::new(AtomicU64::new(0)));
+        let group = groups.first().cloned();
+        let survived = Arc::new(AtomicU64::new(0));
         if let Some(group) = group.clone() {
             let survived = Arc::clone(&survived);
             // If the watch fails, no kill is discounted.
@@ -85,7 +86,8 @@ fn settle(group: &Group, first: &Process, survived: &AtomicU64) -> bool {
 /// victim's exit code on as its own.
 fn wait_until_settled(group: &Group) {
     let begun = Instant::now();
-    let (mut deadline, mut idle_looks) = (begun + SETTLE, 0);
+    let mut deadline = begun + SETTLE;
+    let mut idle_looks = 0;
     // A parent is woken just after its child has left the group, so one look is not enough.
     while idle_looks < 2 && Instant::now() < deadline && begun.elapsed() < LONGEST_EXIT {
         thread::sleep(PAUSE);

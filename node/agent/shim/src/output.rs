@@ -47,7 +47,8 @@ struct Open {
 impl Open {
     fn new(log: &Path) -> io::Result<Self> {
         let open = |path: &Path| OpenOptions::new().append(true).create(true).mode(0o600).open(path);
-        let (file, times) = (open(log)?, open(&times(log))?);
+        let file = open(log)?;
+        let times = open(&times(log))?;
         Ok(Self { length: file.metadata()?.len(), log: file, times, noted: 0 })
     }
 
@@ -90,7 +91,8 @@ mod tests {
         let log = dir.path().join("a.log");
         let lines: Vec<String> = (0..30_000).map(|line| format!("{line}\n")).collect();
         copy(lines.concat().as_bytes(), &log, 100_000);
-        let (new, old) = (fs::read_to_string(&log).unwrap(), fs::read_to_string(older(&log)).unwrap());
+        let new = fs::read_to_string(&log).unwrap();
+        let old = fs::read_to_string(older(&log)).unwrap();
         assert!(old.len() as u64 >= 100_000 && old.len() < 100_000 + CHUNK, "{}", old.len());
         assert!(lines.concat().ends_with(&format!("{old}{new}")));
         let times = fs::read_to_string(times(&log)).unwrap();

@@ -106,7 +106,8 @@ pub(super) fn enter_new() -> Result<(), StageError> {
 }
 
 fn create() -> io::Result<()> {
-    let (uid, gid) = (geteuid().as_raw(), getegid().as_raw());
+    let uid = geteuid().as_raw();
+    let gid = getegid().as_raw();
     let mapper = start_mapper(uid, gid);
     unshare(CloneFlags::CLONE_NEWUSER)?;
     let has_ranges = mapper.is_some_and(|mut mapper| {
@@ -127,8 +128,10 @@ fn create() -> io::Result<()> {
 fn start_mapper(uid: u32, gid: u32) -> Option<Child> {
     let name = User::from_uid(uid.into()).ok()??.name;
     let range = |file| subordinate_range(&fs::read_to_string(file).ok()?, &[&name, &uid.to_string()]);
-    let ((first_uid, uids), (first_gid, gids)) = (range("/etc/subuid")?, range("/etc/subgid")?);
-    let (pid, count) = (std::process::id(), uids.min(gids));
+    let (first_uid, uids) = range("/etc/subuid")?;
+    let (first_gid, gids) = range("/etc/subgid")?;
+    let pid = std::process::id();
+    let count = uids.min(gids);
     let script = format!(
         "read _ && newuidmap {pid} 0 {uid} 1 1 {first_uid} {count} && newgidmap {pid} 0 {gid} 1 1 {first_gid} {count}"
     );

@@ -30,7 +30,8 @@ pub(super) const UNABLE: &str = "unable";
 
 /// Runs the stage in a fork of the shim. Returns this process's exit code, which matters only for debugging.
 pub(super) fn run(spec: &ShimSpec, status: PipeWriter, log: &File) -> i32 {
-    let (mut status, mut error_kind) = (status, UNABLE);
+    let mut status = status;
+    let mut error_kind = UNABLE;
     let Err(error) = start(spec, &mut status, log, &mut error_kind) else { return 0 };
     let line = format!("{error_kind} {error}").replace('\n', " ");
     // The error also goes to the log, for users. The stage exits even if a write fails.

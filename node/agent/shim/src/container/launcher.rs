@@ -202,7 +202,9 @@ fn enter_mounts(dir: &SandboxDir, namespace: &Path) -> io::Result<()> {
     let is_namespace = fs::read_link(namespace).is_ok_and(|link| link.to_string_lossy().starts_with("mnt:"));
     let Some(Ok(namespace)) = is_namespace.then(|| File::open(namespace)) else { return Ok(()) };
     let view = || [Path::new("/"), dir.path()].map(|path| identity(path).ok());
-    let (own, root, before) = (File::open("/proc/self/ns/mnt")?, File::open("/")?, view());
+    let own = File::open("/proc/self/ns/mnt")?;
+    let root = File::open("/")?;
+    let before = view();
     // The descriptor's number may have been reused for another namespace, or the agent may be in a chroot.
     if setns(namespace, CloneFlags::CLONE_NEWNS).is_ok() && view() != before {
         setns(own, CloneFlags::CLONE_NEWNS)?;

@@ -142,7 +142,9 @@ impl Container<'_> {
             self.dir.write_first_process(&first)?;
         }
         // A separate thread keeps a hung disk from delaying the deadlines.
-        let ((sender, copied), log, limit) = (channel(), self.spec.log.clone(), self.settings.log_bytes);
+        let (sender, copied) = channel();
+        let log = self.spec.log.clone();
+        let limit = self.settings.log_bytes;
         let copy = move || {
             output::copy(launch.output, &log, limit);
             drop(sender);

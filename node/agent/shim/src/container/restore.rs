@@ -42,7 +42,8 @@ pub(super) fn command(
     restore: &Restore,
     pid_file: &Path,
 ) -> io::Result<(Command, Vec<OwnedFd>)> {
-    let (files, hook) = (dir.path().join(FILES), dir.path().join(FILES).join("hook"));
+    let files = dir.path().join(FILES);
+    let hook = dir.path().join(FILES).join("hook");
     // An upgrade may have replaced the program's file. The shim still runs it.
     let script = format!(
         "#!/bin/sh\n[ \"$CRTOOLS_SCRIPT_ACTION\" != post-restore ] || exec /proc/{}/exe {RESUME} --spec \"$SPEC\"\n",

@@ -52,7 +52,8 @@ pub fn set_stopped(group: &Path, stopped: bool) -> io::Result<()> {
 }
 
 fn wait_until(mut is_frozen: impl FnMut() -> io::Result<bool>) -> io::Result<()> {
-    let (begun, mut backoff) = (Instant::now(), Backoff::new(FIRST_PAUSE, LONGEST_PAUSE));
+    let begun = Instant::now();
+    let mut backoff = Backoff::new(FIRST_PAUSE, LONGEST_PAUSE);
     while !is_frozen()? {
         if begun.elapsed() > FREEZE_TIMEOUT {
             let reason = format!("some processes are still running after {FREEZE_TIMEOUT:?}");

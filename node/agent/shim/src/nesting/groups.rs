@@ -44,7 +44,8 @@ pub(crate) fn delegate(group: &Group, owner: u32) -> io::Result<()> {
 pub(crate) fn restrict_devices(groups: &[Group]) -> bool {
     // null, zero, full, random, urandom, tty and ptmx
     let usual = [(1, 3), (1, 5), (1, 7), (1, 8), (1, 9), (5, 0), (5, 2)];
-    let (added, terminals) = (Nesting::DEVICES.map(|(_, minor)| (Nesting::DEVICE_MAJOR, minor)), (136, None));
+    let added = Nesting::DEVICES.map(|(_, minor)| (Nesting::DEVICE_MAJOR, minor));
+    let terminals = (136, None);
     let allowed: Vec<_> = usual
         .into_iter()
         .chain(added)

@@ -28,7 +28,8 @@ pub(crate) fn prepare(nesting: &Nesting, is_rootless: bool) -> io::Result<OwnedF
     if !is_rootless {
         // The host's own nodes may be missing, or closed to other users.
         for (_, minor) in Nesting::DEVICES {
-            let (path, number) = (nesting.device(minor), makedev(Nesting::DEVICE_MAJOR, minor));
+            let path = nesting.device(minor);
+            let number = makedev(Nesting::DEVICE_MAJOR, minor);
             mknodat(CWD, &path, FileType::CharacterDevice, Mode::empty(), number)?;
             fs::set_permissions(&path, Permissions::from_mode(0o666))?;
         }

@@ -47,9 +47,12 @@ impl HugeAllocations {
             program.read_exact_at(&mut bytes[..length], offset).map(|()| u64::from_le_bytes(bytes))
         };
         if field(0, 6)?.to_le_bytes().starts_with(b"\x7fELF\x02\x01") {
-            let (table, entry_size, count) = (field(32, 4)?, field(54, 2)?, field(56, 2)?);
+            let table = field(32, 4)?;
+            let entry_size = field(54, 2)?;
+            let count = field(56, 2)?;
             for segment in (0..count).map(|index| table + index * entry_size) {
-                let (kind, memory_size) = (field(segment, 4)?, field(segment + 40, 8)?);
+                let kind = field(segment, 4)?;
+                let memory_size = field(segment + 40, 8)?;
                 if kind == u64::from(PT_LOAD) && memory_size > self.host_bytes {
                     return Ok(true);
                 }

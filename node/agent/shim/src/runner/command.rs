@@ -76,7 +76,8 @@ fn redirect(setup: &Setup, run: &Run, files: &[OwnedFd]) -> io::Result<Vec<Owned
     dup2_stdout(if run.output_file.is_empty() { stdout } else { stderr })?;
     dup2_stderr(stderr)?;
     let link = |(file, name): (&OwnedFd, &str)| {
-        let (inherited, path) = (fcntl_dupfd_cloexec(file, JURY_DESCRIPTOR)?, setup.working_dir.join(name));
+        let inherited = fcntl_dupfd_cloexec(file, JURY_DESCRIPTOR)?;
+        let path = setup.working_dir.join(name);
         fcntl_setfd(&inherited, FdFlags::empty())?;
         // A submission may bring a file of that name.
         let _ = fs::remove_file(&path).or_else(|_| fs::remove_dir_all(&path));

@@ -110,7 +110,8 @@ fn attend(
     let elapsed = || Duration::from_nanos(BootTime::now().0.saturating_sub(started.at.0));
     let longest = if enforces { SAMPLE_INTERVAL } else { MAX_INTERVAL };
     let interval = (limits.wall_time / SAMPLES).clamp(Duration::from_millis(1), longest);
-    let (mut report, mut last) = (Report::default(), Sample { is_active: true, ..Sample::default() });
+    let mut report = Report::default();
+    let mut last = Sample { is_active: true, ..Sample::default() };
     send(socket, &Ok::<_, String>(&report), &[])?;
     let mut due = interval;
     loop {

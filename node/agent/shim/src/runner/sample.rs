@@ -18,7 +18,8 @@ pub(super) struct Sample {
 
 impl Sample {
     pub(super) fn after(previous: &Self) -> io::Result<Self> {
-        let (mut sample, mut states) = (Self::default(), Vec::new());
+        let mut sample = Self::default();
+        let mut states = Vec::new();
         for process in all_processes().map_err(io::Error::other)?.flatten().filter(|process| process.pid != 1)
         {
             let Ok(stat) = process.stat() else { continue };

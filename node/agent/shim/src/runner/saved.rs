@@ -42,11 +42,14 @@ fn only(mut files: Vec<OwnedFd>) -> io::Result<File> {
 
 /// `None`: the layer is too large, has special files, or hides files of the image.
 fn list() -> io::Result<Option<Vec<PathBuf>>> {
-    let (mut paths, mut pending, mut bytes) = (Vec::new(), vec![PathBuf::new()], 0_u64);
+    let mut paths = Vec::new();
+    let mut pending = vec![PathBuf::new()];
+    let mut bytes = 0_u64;
     while let Some(directory) = pending.pop() {
         for entry in fs::read_dir(Path::new(LAYER).join(&directory))? {
             let entry = entry?;
-            let (path, found) = (directory.join(entry.file_name()), entry.metadata()?);
+            let path = directory.join(entry.file_name());
+            let found = entry.metadata()?;
             bytes = bytes.saturating_add(found.len()).saturating_add(ENTRY_BYTES);
             let is_plain = found.is_file() || found.is_symlink() || (found.is_dir() && !hides_files(&path));
             if bytes > SAVED_BYTES || !is_plain {

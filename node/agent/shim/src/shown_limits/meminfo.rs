@@ -35,7 +35,8 @@ impl Meminfo {
     /// Updates the file until the shim exits. A separate thread keeps a hung disk from delaying the deadlines.
     pub(crate) fn keep_current(self) -> io::Result<()> {
         let update = move || {
-            let (mut written, mut interval) = (String::new(), INTERVAL);
+            let mut written = String::new();
+            let mut interval = INTERVAL;
             loop {
                 std::thread::sleep(interval);
                 let counted = self.spec.groups.iter().find_map(|group| Usage::of_group(&group.path));
@@ -93,7 +94,8 @@ fn render(host: &str, limit: u64, usage: &Usage) -> String {
     let stat = |key: &str| either(key, key);
     let charged = total.min(usage.charged >> 10);
     let reclaimable = stat("active_file") + stat("inactive_file") + stat("slab_reclaimable");
-    let (mut text, width) = (String::new(), total.to_string().len().max(8));
+    let mut text = String::new();
+    let width = total.to_string().len().max(8);
     for line in host.lines() {
         let key = line.split_whitespace().next().unwrap_or_default();
         let used = match key {

@@ -94,7 +94,8 @@ pub(super) fn prepare_gvisor(dir: &SandboxDir, container: &ContainerSpec) -> io:
     }
     if shown.memory_bytes > 0 {
         // gVisor can mount procfs only if one instance is fully visible.
-        let (whole, none) = (dir.path().join("proc"), None::<&str>);
+        let whole = dir.path().join("proc");
+        let none = None::<&str>;
         fs::create_dir(&whole)?;
         mount(Some("proc"), &whole, Some("proc"), MsFlags::empty(), none)?;
         mount(Some(&dir.path().join(MEMINFO)), "/proc/meminfo", none, MsFlags::MS_BIND, none)?;

@@ -43,7 +43,8 @@ pub(super) fn run(config: Config) -> Result<ExitCode, StageError> {
 
 /// See [`super::DIAL`].
 pub(super) fn dial() -> io::Result<()> {
-    let ((mut stdin, mut stdout), mut port) = (standard_streams()?, [0; 2]);
+    let (mut stdin, mut stdout) = standard_streams()?;
+    let mut port = [0; 2];
     stdin.read_exact(&mut port)?;
     let port = u16::from_be_bytes(port);
     let socket = TcpStream::connect((Ipv4Addr::LOCALHOST, port))
