@@ -36,7 +36,9 @@ pub async fn run(config: AgentConfig, token: CancellationToken) -> Result<(), Ag
     let Some((control_nodes, _tasks)) = ControlNodes::start(&config, &token).await? else { return Ok(()) };
     let mut agents = JoinSet::new();
     for index in 0..simulated.count {
-        let (token, control_nodes, simulated) = (token.clone(), control_nodes.clone(), simulated.clone());
+        let token = token.clone();
+        let control_nodes = control_nodes.clone();
+        let simulated = simulated.clone();
         let mut config = config.clone();
         if simulated.count > 1 {
             config.agent_id = format!("{}-{index}", config.agent_id);
