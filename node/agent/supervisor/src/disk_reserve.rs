@@ -94,7 +94,8 @@ fn release_blocks(dir: &Path) -> io::Result<(File, Vec<u8>)> {
     let device = fs::read_link(format!("/sys/dev/block/{}:{}", major(device), minor(device)))?;
     let name = device.file_name().ok_or(ErrorKind::NotFound)?;
     let path = Path::new("/sys/fs/ext4").join(name).join("reserved_clusters");
-    let (value, setting) = (fs::read(&path)?, File::options().write(true).open(&path)?);
+    let value = fs::read(&path)?;
+    let setting = File::options().write(true).open(&path)?;
     setting.write_at(b"0", 0)?;
     Ok((setting, value))
 }

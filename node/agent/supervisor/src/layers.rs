@@ -28,7 +28,8 @@ pub fn read_file(layers: &[PathBuf], path: &str) -> String {
 
 /// Like [`read_file`], for any content.
 pub fn read_bytes(layers: &[PathBuf], path: &str) -> Vec<u8> {
-    let (found, mut bytes) = (locate(layers, Path::new(path)), Vec::new());
+    let found = locate(layers, Path::new(path));
+    let mut bytes = Vec::new();
     let file = found.first().filter(|file| file.metadata().is_ok_and(|found| found.is_file()));
     let opened = file.and_then(|file| File::open(path_of(file)).ok());
     let read = opened.and_then(|file| file.take(MAX_FILE_BYTES).read_to_end(&mut bytes).ok());
@@ -39,7 +40,9 @@ pub fn read_bytes(layers: &[PathBuf], path: &str) -> Vec<u8> {
 pub fn locate(layers: &[PathBuf], path: &Path) -> Vec<File> {
     let root = open_layers(layers);
     let names = |path: &Path| path.iter().rev().map(OsStr::to_owned).collect::<Vec<OsString>>();
-    let (mut entered, mut left, mut links) = (Vec::<Vec<File>>::new(), names(path), 0);
+    let mut entered = Vec::<Vec<File>>::new();
+    let mut left = names(path);
+    let mut links = 0;
     while let Some(name) = left.pop() {
         match name.as_bytes() {
             b"/" => entered.clear(),

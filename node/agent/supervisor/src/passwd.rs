@@ -12,7 +12,8 @@ const HOME_FIELD: usize = 5;
 
 /// Replaces the file with its [`updated`] content. Blocks.
 pub fn update(path: &Path, ids: (u32, u32), home: &str, replace_home: bool) -> io::Result<()> {
-    let (old, metadata) = (read_regular(path), fs::metadata(path)?);
+    let old = read_regular(path);
+    let metadata = fs::metadata(path)?;
     let is_whole = metadata.is_file() && old.len() as u64 == metadata.len();
     let Some(new) = updated(&old, ids, home, replace_home).filter(|_| is_whole) else { return Ok(()) };
     let temporary = path.with_extension(format!("sandkeeper-{}", std::process::id()));
@@ -32,7 +33,8 @@ pub fn updated(passwd: &str, (uid, gid): (u32, u32), home: &str, replace_home: b
     if !is_faithful || home.contains([':', '\n']) {
         return None;
     }
-    let (uid, gid) = (uid.to_string(), gid.to_string());
+    let uid = uid.to_string();
+    let gid = gid.to_string();
     let mut lines: Vec<Vec<&str>> = passwd.lines().map(|line| line.split(':').collect()).collect();
     let is_user =
         |fields: &&mut Vec<&str>| !fields[0].starts_with('#') && fields.get(UID_FIELD) == Some(&&*uid);

@@ -41,10 +41,14 @@ impl Source {
         }
         let word = |offset| read_at(&program, offset).map(|bytes| usize::from_ne_bytes(bytes) as u64);
         let half = |offset| read_at(&program, offset).map(|bytes| u64::from(u16::from_ne_bytes(bytes)));
-        let (table, entry_size, entries) = (word(24 + WORD)?, half(30 + 3 * WORD)?, half(32 + 3 * WORD)?);
-        let (mut length, mut loader) = (0, None);
+        let table = word(24 + WORD)?;
+        let entry_size = half(30 + 3 * WORD)?;
+        let entries = half(32 + 3 * WORD)?;
+        let mut length = 0;
+        let mut loader = None;
         for header in (0..entries).map(|index| table + index * entry_size) {
-            let (offset, size) = (word(header + WORD)?, word(header + 4 * WORD)?);
+            let offset = word(header + WORD)?;
+            let size = word(header + 4 * WORD)?;
             length = length.max(offset + size);
             if u32::from_ne_bytes(read_at(&program, header)?) == PT_INTERP {
                 // Without the final NUL.

@@ -90,8 +90,8 @@ impl Trust {
         let text = |path: &str| String::from_utf8_lossy(&read(path)).into_owned();
         let of_image =
             |name: &str| self.settings.get(name).filter(|path| !path.is_empty()).map(|path| text(path));
-        let (apt, wget) =
-            (of_image(APT).unwrap_or_default(), of_image(WGET).unwrap_or_else(|| text("/etc/wgetrc")));
+        let apt = of_image(APT).unwrap_or_default();
+        let wget = of_image(WGET).unwrap_or_else(|| text("/etc/wgetrc"));
         let pem = self.bundle(text);
         let java = self.keystore(&pem, &read);
         let lines: Vec<_> =
@@ -125,7 +125,8 @@ impl Trust {
         let system = SYSTEM_BUNDLES.into_iter().map(&read).find(|text| text.contains(END));
         let named: Vec<_> = self.files.iter().map(|path| read(path)).collect();
         let sources = [&self.authority, system.as_ref().unwrap_or(&self.of_host)].into_iter().chain(&named);
-        let (mut bundle, mut seen) = (String::new(), HashSet::new());
+        let mut bundle = String::new();
+        let mut seen = HashSet::new();
         for certificate in sources.flat_map(|text| certificates(text)) {
             if bundle.len() + certificate.len() < MAX_BUNDLE_BYTES && seen.insert(certificate) {
                 bundle.extend([certificate, "\n"]);

@@ -115,7 +115,8 @@ fn copy_tree((from, name): (&File, &OsStr), (to, new_name): (&File, &OsStr), dep
     let (source, copy) = match FileType::from_raw_mode(status.st_mode) {
         FileType::Symlink => {
             symlinkat(readlinkat(from, name, Vec::new())?, to, new_name)?;
-            let (uid, gid) = (Uid::from_raw(status.st_uid), Gid::from_raw(status.st_gid));
+            let uid = Uid::from_raw(status.st_uid);
+            let gid = Gid::from_raw(status.st_gid);
             let _ = chownat(to, new_name, Some(uid), Some(gid), AtFlags::SYMLINK_NOFOLLOW);
             return Ok(());
         }
@@ -126,7 +127,8 @@ fn copy_tree((from, name): (&File, &OsStr), (to, new_name): (&File, &OsStr), dep
             // Otherwise the source could not be removed afterwards.
             accessat(from, name, Access::WRITE_OK, AtFlags::empty())?;
             mkdirat(to, new_name, Mode::RWXU)?;
-            let (source, copy) = (open_directory(from, name)?, open_directory(to, new_name)?);
+            let source = open_directory(from, name)?;
+            let copy = open_directory(to, new_name)?;
             for child in Dir::read_from(&source)? {
                 let child = child?;
                 let name = OsStr::from_bytes(child.file_name().to_bytes());

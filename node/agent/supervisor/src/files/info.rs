@@ -52,7 +52,8 @@ impl Describer {
         let end = target.as_ref().and_then(|_| fs::canonicalize(resolved).ok());
         let end_type =
             end.as_ref().and_then(|end| fs::symlink_metadata(end).ok()).map(|found| type_of(&found));
-        let (uid, gid) = (metadata.uid(), metadata.gid());
+        let uid = metadata.uid();
+        let gid = metadata.gid();
         v1::FileInfo {
             path: shown.to_string_lossy().into_owned(),
             name: shown.file_name().unwrap_or(shown.as_os_str()).to_string_lossy().into_owned(),

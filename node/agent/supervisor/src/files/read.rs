@@ -75,7 +75,8 @@ impl Lister<'_> {
     /// The longest path bounds the recursion.
     fn add(&mut self, shown: &Path, directory: &Path, names: Vec<OsString>, depth: u32) -> io::Result<()> {
         for name in names {
-            let (shown, path) = (shown.join(&name), directory.join(&name));
+            let shown = shown.join(&name);
+            let path = directory.join(&name);
             let metadata = match fs::symlink_metadata(&path) {
                 Ok(metadata) => metadata,
                 Err(error) if error.kind() == ErrorKind::NotFound => continue,

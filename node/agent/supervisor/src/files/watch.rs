@@ -125,7 +125,8 @@ impl<S: Sink> Watch<S> {
                 Err(Errno::AGAIN | Errno::INTR) => return Ok(false),
                 Err(error) => return Err(error.into()),
             };
-            let (descriptor, flags) = (event.wd(), event.events());
+            let descriptor = event.wd();
+            let flags = event.events();
             let name = event.file_name().map(|name| OsStr::from_bytes(name.to_bytes()));
             match name.filter(|name| !name.is_empty()) {
                 _ if flags.contains(ReadFlags::QUEUE_OVERFLOW) => {
@@ -239,7 +240,8 @@ impl<S: Sink> Watch<S> {
         has_content: bool,
     ) -> io::Result<()> {
         let below = |top: &Path| top.iter().chain(relative).collect::<PathBuf>();
-        let (path, resolved) = (below(&self.shown), below(&self.resolved));
+        let path = below(&self.shown);
+        let resolved = below(&self.resolved);
         let is_there =
             !matches!(kind, FileEventType::Removed | FileEventType::Moved | FileEventType::Overflow);
         let file = self.describer.as_mut().filter(|_| is_there).and_then(|describer| {

@@ -120,7 +120,8 @@ impl<'a> Command<'a> {
         let marker = tree::needs_marker(config).then_some(process.process_id);
         envs.extend(marker.map(|id| (tree::MARKER.to_owned(), id.to_string())));
         let oom_kills_at_start = oom_kills(&config.oom_counters);
-        let (started, start_time) = (Instant::now(), SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default());
+        let started = Instant::now();
+        let start_time = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
         // Only the leader of a session can take a terminal.
         let empty_group = (task.no_leader && spec.terminal.is_none()).then(EmptyGroup::create).transpose()?;
         let group = empty_group.as_ref().map(|group| group.id);

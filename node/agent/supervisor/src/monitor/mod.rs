@@ -76,7 +76,9 @@ pub(crate) fn run(start: Start, stream: UnixStream, config: &Config) {
     if command.as_docker {
         monitor.drain_time = DOCKER_DRAIN_TIMEOUT;
     }
-    (monitor.command, monitor.stdio, monitor.control) = (Some((command, exits)), stdio, Some(control));
+    monitor.command = Some((command, exits));
+    monitor.stdio = stdio;
+    monitor.control = Some(control);
     monitor.report(None, None);
     monitor.attach(stream, Some(0));
     monitor.run();
@@ -239,7 +241,8 @@ impl Monitor<'_> {
         if self.process.exit_code.is_none()
             && let Some(exit) = command.result()
         {
-            (self.process.exit_code, self.process.usage) = (Some(exit.exit_code), exit.usage);
+            self.process.exit_code = Some(exit.exit_code);
+            self.process.usage = exit.usage;
             // A kill without a duration means that the supervisor has gone, and probably the sandbox with it.
             if let Some(usage) =
                 self.process.usage.as_mut().filter(|usage| usage.signal != 0 && self.control.is_none())

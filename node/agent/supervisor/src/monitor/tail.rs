@@ -110,7 +110,8 @@ impl Tail {
             // Other processes share the file's position.
             file.read_exact_at(&mut bytes, 0)?;
         }
-        let (mut tail, mut rest) = (Self::default(), &bytes[..]);
+        let mut tail = Self::default();
+        let mut rest = &bytes[..];
         while let Some(v1::ExecOutput { output }) = frame::read(&mut rest)? {
             match output {
                 Some(Output::Stdout(data)) => tail.push(Stream::Stdout, &data),
@@ -133,7 +134,8 @@ mod tests {
     #[test]
     fn the_tail_is_bounded_and_keeps_output_that_fits() {
         for size in [1, 1000, frame::MAX_DATA_BYTES] {
-            let (mut tail, data) = (Tail::default(), vec![7; size]);
+            let mut tail = Tail::default();
+            let data = vec![7; size];
             let mut streams = [Stream::Stdout, Stream::Stderr].into_iter().cycle();
             while tail.has_room_after(0) {
                 tail.push(streams.next().unwrap(), &data);

@@ -124,7 +124,8 @@ fn start(
     // gVisor may lack this.
     let _ = prctl::set_child_subreaper(!config.as_docker);
     let spawn = |command: &[String]| {
-        let (stdin, stdout) = (system::null().map_err(failed)?, io::stdout());
+        let stdin = system::null().map_err(failed)?;
+        let stdout = io::stdout();
         let program = Program {
             command,
             launch: Launch::Program,

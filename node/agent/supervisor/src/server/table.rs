@@ -176,7 +176,8 @@ impl Table {
         }
         self.entries
             .push(Entry { process, state: State::Finished { output: output.map(File::from), output_bytes } });
-        let (mut count, mut saved_bytes) = (0, 0);
+        let mut count = 0;
+        let mut saved_bytes = 0;
         let mut recorded: Vec<String> = Vec::new();
         for index in (0..self.entries.len()).rev() {
             let State::Finished { output, .. } = &mut self.entries[index].state else { continue };
@@ -291,7 +292,8 @@ fn is_valid_name(name: &str) -> bool {
 
 /// Cuts a command to [`MAX_COMMAND_BYTES`], and marks the cut with an ellipsis.
 fn truncated(command: &[String]) -> Vec<String> {
-    let (mut kept, mut room) = (Vec::new(), MAX_COMMAND_BYTES);
+    let mut kept = Vec::new();
+    let mut room = MAX_COMMAND_BYTES;
     for argument in command {
         let Some(left) = room.checked_sub(argument.len() + ARGUMENT_OVERHEAD) else {
             kept.push(format!("{}…", &argument[..argument.floor_char_boundary(room)]));

@@ -123,7 +123,8 @@ fn put_attributes(packet: &mut Vec<u8>, metadata: &Metadata) {
     let seconds = |time: i64| time.clamp(0, u32::MAX.into()) as u32;
     packet.put_u32(has::SIZE | has::OWNER | has::MODE | has::TIMES);
     packet.put_u64(metadata.size());
-    let (accessed, modified) = (seconds(metadata.atime()), seconds(metadata.mtime()));
+    let accessed = seconds(metadata.atime());
+    let modified = seconds(metadata.mtime());
     for number in [metadata.uid(), metadata.gid(), metadata.mode(), accessed, modified] {
         packet.put_u32(number);
     }
@@ -137,7 +138,9 @@ fn long_name(name: &OsStr, metadata: &Metadata, accounts: &Accounts) -> Vec<u8> 
     let modified = Timestamp::from_second(metadata.mtime()).unwrap_or_default();
     let is_recent = (0..HALF_A_YEAR_SECONDS).contains(&(Timestamp::now().as_second() - modified.as_second()));
     let time = modified.strftime(if is_recent { "%b %e %H:%M" } else { "%b %e  %Y" });
-    let (mode, links, size) = (mode_letters(metadata.mode()), metadata.nlink(), metadata.size());
+    let mode = mode_letters(metadata.mode());
+    let links = metadata.nlink();
+    let size = metadata.size();
     let line = format!("{mode} {links:>4} {user:<8.32} {group:<8.32} {size:>8} {time} ");
     [line.as_bytes(), name.as_bytes()].concat()
 }

@@ -19,7 +19,8 @@ const RC_FILES: [&str; 2] = [".ssh/rc", "/etc/ssh/sshrc"];
 /// Makes `/etc/passwd` describe the user, because many programs look there for the home, and not at `HOME`. A full disk
 /// keeps the file as it is. Also adds the system's variables that `envs` lacks.
 pub(super) fn prepare(user: &User, home: &Path, envs: &mut BTreeMap<String, String>) {
-    let (ids, is_volume) = ((user.uid, user.gid), home == Path::new(VOLUME));
+    let ids = (user.uid, user.gid);
+    let is_volume = home == Path::new(VOLUME);
     let _ = passwd::update("/etc/passwd".as_ref(), ids, &home.to_string_lossy(), is_volume);
     for file in VARIABLE_FILES {
         for (name, value) in variables(&read_regular(file.as_ref())).rev() {

@@ -17,7 +17,8 @@ pub(super) fn copy_once(skeleton: &Path, home: &Path) -> io::Result<()> {
     if fs::symlink_metadata(home.join(MARKER)).is_ok() || !skeleton.is_dir() {
         return Ok(());
     }
-    let (mut directories, mut budget) = (vec![PathBuf::new()], MAX_BYTES);
+    let mut directories = vec![PathBuf::new()];
+    let mut budget = MAX_BYTES;
     while let Some(directory) = directories.pop() {
         // What the user cannot read is left out.
         for entry in fs::read_dir(skeleton.join(&directory)).into_iter().flatten().flatten() {
