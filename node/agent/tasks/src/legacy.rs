@@ -186,13 +186,15 @@ async fn show(
 ) -> Result<(), Gone> {
     let mut buffer = BytesMut::new();
     // Both limits are totals for the output after the exit.
-    let (mut rest, mut drain_timeout) = (MOST_OF_A_PIPE, silence);
+    let mut rest = MOST_OF_A_PIPE;
+    let mut drain_timeout = silence;
     while rest > 0 {
         // Small reads share one allocation.
         if buffer.capacity() < CHUNK / 8 {
             buffer.reserve(CHUNK);
         }
-        let (was_over, began) = (ended.is_cancelled(), Instant::now());
+        let was_over = ended.is_cancelled();
+        let began = Instant::now();
         let silent = async {
             ended.cancelled().await;
             tokio::time::sleep(drain_timeout).await;

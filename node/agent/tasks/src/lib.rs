@@ -283,7 +283,8 @@ impl Up {
 
     /// Sends the whole output of a task that has only a result.
     async fn send_result(&self, result: v1::TaskResult) {
-        let (started, exited) = (v1::ExecStarted::default(), v1::ExecExited::default());
+        let started = v1::ExecStarted::default();
+        let exited = v1::ExecExited::default();
         for output in [Output::Started(started), Output::Result(result), Output::Exited(exited)] {
             if self.send(output).await.is_err() {
                 break;

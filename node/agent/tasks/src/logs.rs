@@ -79,7 +79,8 @@ async fn open(source: &Source, request: &v1::LogsRequest) -> Result<Reader, Fail
 async fn read(mut reader: Reader, with_data: bool) -> Result<(Reader, v1::LogChunk), Failure> {
     let read = blocking(move || {
         let data = if with_data { reader.read()? } else { Vec::new() };
-        let (position, gap) = (reader.position()?.encode_to_vec(), reader.take_gap());
+        let position = reader.position()?.encode_to_vec();
+        let gap = reader.take_gap();
         Ok((reader, v1::LogChunk { data, position, gap }))
     });
     read.await.map_err(|error| unreadable(&error))
@@ -104,7 +105,8 @@ async fn copy(source: &Source, request: &v1::LogsRequest, up: &Up) -> Result<(),
     }
     let mut heartbeats =
         Backoff::new(HEARTBEAT, if request.heartbeat_backoff { LONGEST_HEARTBEAT } else { HEARTBEAT });
-    let (mut heartbeat, mut not_before) = (Instant::now() + heartbeats.advance(), Instant::now());
+    let mut heartbeat = Instant::now() + heartbeats.advance();
+    let mut not_before = Instant::now();
     let mut change = watch(source, request).await;
     loop {
         // Check before the read, so that the read includes all output from before the end.
@@ -191,7 +193,8 @@ mod tests {
 
     fn follow(path: PathBuf, request: v1::LogsRequest) -> mpsc::Receiver<v1::TunnelUp> {
         let source = Source { path, clock: None, ended: CancellationToken::new() };
-        let ((sender, queue), request) = (mpsc::channel(AHEAD), v1::LogsRequest { follow: true, ..request });
+        let (sender, queue) = mpsc::channel(AHEAD);
+        let request = v1::LogsRequest { follow: true, ..request };
         tokio::spawn(async move { copy(&source, &request, &Up(sender)).await });
         queue
     }
@@ -219,7 +222,8 @@ mod tests {
         for (heartbeat_backoff, expected) in [(false, 32), (true, 7)] {
             let request = v1::LogsRequest { positions: true, heartbeat_backoff, ..Default::default() };
             let mut queue = follow(file.path().to_owned(), request);
-            let (end, mut messages) = (Instant::now() + Duration::from_millis(31_500), 0);
+            let end = Instant::now() + Duration::from_millis(31_500);
+            let mut messages = 0;
             while let Ok(Some(_)) = timeout_at(end, queue.recv()).await {
                 messages += 1;
             }

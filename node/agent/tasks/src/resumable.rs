@@ -84,11 +84,14 @@ pub(super) async fn relay(
     shim: UnixStream,
     is_waiting: &mut bool,
 ) -> Result<(), Failure> {
-    let (Tunnel { up, down }, (reader, mut writer)) = (tunnel, shim.into_split());
-    let (mut is_attached, mut is_closed) = (false, false);
+    let Tunnel { up, down } = tunnel;
+    let (reader, mut writer) = shim.into_split();
+    let mut is_attached = false;
+    let mut is_closed = false;
     let to_shim = async {
         while !is_closed && let Some(message) = down.next().await {
-            let (sent, mut bytes) = (message.frame.unwrap_or_default(), Vec::new());
+            let sent = message.frame.unwrap_or_default();
+            let mut bytes = Vec::new();
             frame::encode(&sent, &mut bytes);
             writer.write_all(&bytes).await?;
             is_closed = sent.close() != TaskClose::Unspecified;

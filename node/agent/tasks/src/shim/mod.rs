@@ -139,7 +139,8 @@ impl Shim {
             Some(Task::Connect(connect)) => Target::Port(Duplex::from_files(files)?, connect.port),
             _ => Target::Supervisor(Channel::from_parts(checks.ok_or(io::ErrorKind::InvalidData)?, files)?),
         };
-        let (key, (resumes, resumed)) = ((sandbox_id.clone(), task_id.clone()), mpsc::channel(1));
+        let key = (sandbox_id.clone(), task_id.clone());
+        let (resumes, resumed) = mpsc::channel(1);
         self.tasks.lock().insert(key.clone(), Entry { owner, resumes });
         let attached = v1::TaskAttached {
             sandbox_id,

@@ -134,8 +134,10 @@ impl Call {
 impl Session {
     /// The receiver gets the task's tunnel when it is to start.
     pub(super) fn new(attached: v1::TaskAttached, shares: Shares) -> (Self, oneshot::Receiver<Tunnel>) {
-        let ((up, outputs), (inputs, down)) = (mpsc::channel(1), mpsc::unbounded_channel());
-        let ((take, taken), (start, started)) = (watch::channel(Position::default()), oneshot::channel());
+        let (up, outputs) = mpsc::channel(1);
+        let (inputs, down) = mpsc::unbounded_channel();
+        let (take, taken) = watch::channel(Position::default());
+        let (start, started) = oneshot::channel();
         let count =
             move |message: &v1::TunnelDown| take.send_modify(|taken| taken.advance(weight_of(message)));
         let tunnel = Tunnel { up: Up(up), down: UnboundedReceiverStream::new(down).inspect(count).boxed() };
@@ -197,7 +199,8 @@ impl Session {
     }
 
     fn check(&mut self, resume: &Resume) -> Result<(), Failure> {
-        let (oldest, newest) = (self.kept.acknowledged(), self.kept.last());
+        let oldest = self.kept.acknowledged();
+        let newest = self.kept.last();
         if resume.attempt <= self.attempt {
             return Err(invalid(format!(
                 "attempt must be above {}, which has resumed the task",
@@ -243,7 +246,8 @@ impl Session {
     }
 
     fn detach(&mut self, wait: Duration) {
-        (self.call, self.deadline) = (None, Instant::now() + wait);
+        self.call = None;
+        self.deadline = Instant::now() + wait;
         if matches!(self.start, Start::Pending(..)) {
             self.start = Start::Never;
         }
@@ -301,7 +305,8 @@ impl Session {
             self.keep(failure.into());
             // A task that has not started never will.
             self.start = Start::Done;
-            (self.inputs, self.outputs) = (mpsc::unbounded_channel().0, mpsc::channel(1).1);
+            self.inputs = mpsc::unbounded_channel().0;
+            self.outputs = mpsc::channel(1).1;
         }
     }
 
