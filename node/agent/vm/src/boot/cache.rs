@@ -58,7 +58,8 @@ mod tests {
     fn a_file_is_built_once_and_replaces_only_its_own_kind() {
         let dir = tempfile::tempdir().unwrap();
         let build = |kind, key| get(dir.path(), kind, key, |path| fs::write(path, key)).unwrap();
-        let (old, other) = (build("a", "1"), build("b", "1"));
+        let old = build("a", "1");
+        let other = build("b", "1");
         assert_eq!(get(dir.path(), "a", "1", |_| panic!("built again")).unwrap(), old);
         let failed =
             get(dir.path(), "a", "2", |path| fs::create_dir(path).and(Err(io::Error::other("full"))));

@@ -23,7 +23,8 @@ const LISTS: [&str; 3] = ["modules.builtin", "modules.builtin.modinfo", "modules
 /// Adds the files to the directory `disk`.
 pub(super) fn write(kernel: &Kernel, disk: &Path) -> io::Result<()> {
     fs::copy(tools::busybox()?, disk.join(MODPROBE))?;
-    let (layer, release) = (disk.join(MODULE_LAYER), kernel.release());
+    let layer = disk.join(MODULE_LAYER);
+    let release = kernel.release();
     let dir = layer.join("usr/lib/modules").join(release);
     fs::create_dir_all(&dir)?;
     fs::create_dir_all(layer.join("lib/modules"))?;

@@ -108,7 +108,8 @@ fn module_name(path: &Path) -> Option<String> {
 }
 
 fn decompress(path: &Path) -> io::Result<Vec<u8>> {
-    let (mut file, mut bytes) = (BufReader::new(File::open(path)?), Vec::new());
+    let mut file = BufReader::new(File::open(path)?);
+    let mut bytes = Vec::new();
     match path.extension().and_then(|extension| extension.to_str()) {
         Some("xz") => lzma_rust2::XzReader::new(file, true).read_to_end(&mut bytes).map(drop)?,
         Some("zst") => zstd::stream::copy_decode(file, &mut bytes)?,

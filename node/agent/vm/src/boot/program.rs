@@ -33,7 +33,8 @@ fn build(program: &Path, kernel: Option<&Kernel>, cache_dir: &Path) -> io::Resul
         key = format!("{key}-{}-{changed}", kernel.release());
     }
     cache::get(cache_dir, "program", &key, |disk| {
-        let (mkfs, files) = (tools::mkfs_erofs()?, disk.with_extension("files"));
+        let mkfs = tools::mkfs_erofs()?;
+        let files = disk.with_extension("files");
         source.copy_to(&files)?;
         if let Some(kernel) = kernel {
             module_layer::write(kernel, &files).cannot("add the kernel's modules")?;

@@ -103,7 +103,8 @@ impl Session {
                 _ = link::send_packets(packets, writer) => {}
             }
         });
-        let (connections, limit) = (Arc::new(Semaphore::new(EARLIER_MAX_CONNECTIONS)), Arc::default());
+        let connections = Arc::new(Semaphore::new(EARLIER_MAX_CONNECTIONS));
+        let limit = Arc::default();
         Ok(Self { version, opens, connections, limit, _driver: Arc::new(AbortOnDropHandle::new(driver)) })
     }
 
@@ -266,7 +267,8 @@ async fn accept<F: Future<Output = ()> + Send + 'static>(
     let mut connection = Connection::new(session.compat(), config(), Mode::Server);
     while let Some(Ok(stream)) = poll_fn(|context| connection.poll_next_inbound(context)).await {
         while streams.try_join_next().is_some() {}
-        let (mut stream, handle) = (stream.compat(), handle.clone());
+        let mut stream = stream.compat();
+        let handle = handle.clone();
         streams.spawn(async move {
             let open = protocol::read(&mut stream, MAX_REQUEST_BYTES).await;
             handle(open, stream).await;

@@ -32,7 +32,8 @@ const RESET_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Once the peer is gone, a socket that accepts nothing for `linger` is closed. `None` waits for it indefinitely.
 pub(crate) async fn relay(stream: Stream, socket: impl AsyncRead + AsyncWrite, linger: Option<Duration>) {
     let stream = Mutex::new(stream);
-    let (mut from_peer, to_peer) = (Peer(&stream), Peer(&stream));
+    let mut from_peer = Peer(&stream);
+    let to_peer = Peer(&stream);
     let (from_socket, mut to_socket) = tokio::io::split(socket);
     let mut sending = pin!(send(from_socket, to_peer).fuse());
     let received = {

@@ -46,7 +46,8 @@ pub(super) fn mount(
     flags: MsFlags,
     options: &str,
 ) -> io::Result<()> {
-    let (source, target) = (source.as_ref(), target.as_ref());
+    let source = source.as_ref();
+    let target = target.as_ref();
     create_dir(target)?;
     nix::mount::mount(Some(source), target, Some(kind), flags, Some(options))
         .cannot(format_args!("mount {kind} at {}", target.display()))
@@ -184,7 +185,8 @@ fn has_engine() -> bool {
 /// Binds a directory of the disk at `/var/lib/NAME`, because overlayfs cannot keep a writable layer on another overlay.
 /// It hides no files that the image or an earlier sandbox has put there.
 fn mount_engine_storage(name: &str) -> io::Result<()> {
-    let (stored, target) = (engine_storage(name), Path::new("/var/lib").join(name));
+    let stored = engine_storage(name);
+    let target = Path::new("/var/lib").join(name);
     if has_files(&target, MAX_DEPTH) && !has_files(&stored, MAX_DEPTH) {
         return Ok(());
     }
@@ -265,14 +267,16 @@ fn mount_disk(serial: &str, at: &Path, read_only: bool, path: &Path) -> io::Resu
 }
 
 fn grow(disk: &Path, mounted: &Path) -> io::Result<()> {
-    let (bytes, top) = (File::open(disk)?.seek(SeekFrom::End(0))?, File::open(mounted)?);
+    let bytes = File::open(disk)?.seek(SeekFrom::End(0))?;
+    let top = File::open(mounted)?;
     Ok(rustix::fs::ext4_ioc_resize_fs(&top, bytes / rustix::fs::fstatvfs(&top)?.f_bsize)?)
 }
 
 fn add_files(is_bound: bool) -> io::Result<()> {
     create_dir("/etc".as_ref())?;
     for name in identity::FILES {
-        let (original, target) = (Path::new(name), Path::new("/etc").join(name));
+        let original = Path::new(name);
+        let target = Path::new("/etc").join(name);
         // A bound file needs a mount point, which a copy also provides.
         let is_in_place = (is_bound && target.is_file()) || identity::copy(original, &target).is_ok();
         if is_bound || !is_in_place {

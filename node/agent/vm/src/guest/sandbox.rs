@@ -42,7 +42,8 @@ type Launch = Compat<AllowStdIo<UnixStream>>;
 /// Forks the sandbox into a new PID namespace.
 pub(super) fn fork() -> io::Result<Sandbox> {
     let listener = UnixListener::bind(SOCKET).cannot("create the supervisor's socket")?;
-    let ((launch, theirs), (output, writer)) = (UnixStream::pair()?, io::pipe()?);
+    let (launch, theirs) = UnixStream::pair()?;
+    let (output, writer) = io::pipe()?;
     unshare(CloneFlags::CLONE_NEWPID).cannot("create a PID namespace")?;
     if let Fork::Parent(pid) = fork::fork()? {
         // Otherwise this process could not create threads.

@@ -118,7 +118,8 @@ pub fn read(mut image: impl Read, key: &Key, mut deliver: impl FnMut(&[u8])) -> 
     }
     let cipher = key.cipher()?;
     let mut decompressor = Decompressor::new()?;
-    let (mut buffer, mut plain) = (vec![0; MAX_SEALED_BYTES], vec![0; CHUNK_BYTES]);
+    let mut buffer = vec![0; MAX_SEALED_BYTES];
+    let mut plain = vec![0; CHUNK_BYTES];
     for position in 0.. {
         let damaged = |what: &str| ReadError::Damaged(format!("chunk {position} {what}"));
         let mut length = [0; 4];

@@ -198,7 +198,8 @@ impl Machine {
             // The guest's clock would run at the wrong rate on a host with another frequency.
             Accelerator::Tcg => format!("tcg-{:.1}GHz", self.tsc_khz as f64 / 1e6),
         };
-        let (cpu, firmware) = (self.cpu_level, &self.qemu.firmware_digest);
+        let cpu = self.cpu_level;
+        let firmware = &self.qemu.firmware_digest;
         format!("qemu-{release}/microvm-r{REVISION}/{cpu}/{accelerator}/{firmware}")
     }
 }

@@ -84,7 +84,8 @@ impl Qemu {
         cache_directory: &Path,
     ) -> Result<Machine, Error> {
         let read = |path: &str| fs::read_to_string(path).map_err(Error::file(Path::new(path)));
-        let (boot_id, cpuinfo) = (read("/proc/sys/kernel/random/boot_id")?, read("/proc/cpuinfo")?);
+        let boot_id = read("/proc/sys/kernel/random/boot_id")?;
+        let cpuinfo = read("/proc/cpuinfo")?;
         let obstacle = obstacle(&cpuinfo);
         let at_highest_level = |machine: Machine| {
             let cpu_level = match machine.accelerator() {
@@ -201,7 +202,8 @@ fn tsc_khz() -> u64 {
     // A sample is exact unless the thread was preempted while taking it, so take the quickest of several.
     let sample = || {
         let samples = (0..16).map(|_| {
-            let (time, ticks) = (Instant::now(), sandkeeper_ioctls::timestamp_counter());
+            let time = Instant::now();
+            let ticks = sandkeeper_ioctls::timestamp_counter();
             (time.elapsed(), time, ticks)
         });
         samples.min().map_or((Instant::now(), 0), |(_, time, ticks)| (time, ticks))
@@ -254,7 +256,8 @@ mod tests {
         let path = |name| env::var_os(name).map(PathBuf::from);
         let qemu = Qemu::find(path("SANDKEEPER_TEST_QEMU").as_deref()).unwrap();
         let kernel = crate::boot::Kernel::find(path("SANDKEEPER_TEST_KERNEL").as_deref()).unwrap();
-        let (kernel, missing) = (kernel.path(), Path::new("/nonexistent/vmlinuz"));
+        let kernel = kernel.path();
+        let missing = Path::new("/nonexistent/vmlinuz");
         let cache = tempfile::tempdir().unwrap();
         let machine = qemu.probe(kernel, cache.path()).unwrap();
         assert_eq!(qemu.probe(missing, cache.path()).unwrap(), machine);

@@ -85,7 +85,8 @@ pub(super) fn unexpected(reply: Reply) -> io::Error {
 }
 
 async fn copy(mut output: Stream, copied: watch::Sender<u64>) {
-    let (mut log, mut buffer) = (tokio::io::stdout(), vec![0; 64 * 1024]);
+    let mut log = tokio::io::stdout();
+    let mut buffer = vec![0; 64 * 1024];
     while let Ok(count @ 1..) = output.read(&mut buffer).await {
         // A full disk loses output, but does not block the workload.
         let _ = log.write_all(&buffer[..count]).await;

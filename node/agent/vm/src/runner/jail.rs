@@ -89,7 +89,8 @@ fn become_user(id: u32) -> io::Result<()> {
     if id == 0 || id == u32::MAX {
         return Err(io::Error::other(format!("QEMU must not run as user {id}")));
     }
-    let (user, group) = (Uid::from_raw(id), Gid::from_raw(id));
+    let user = Uid::from_raw(id);
+    let group = Gid::from_raw(id);
     setgroups(&[])
         .and_then(|()| setresgid(group, group, group))
         .and_then(|()| setresuid(user, user, user))
@@ -112,7 +113,8 @@ fn enter_root(spec: &Spec, root: &Path) -> io::Result<()> {
     }
     if spec.machine.accelerator() == Accelerator::Kvm {
         // A node of its own, so that QEMU needs no group of the host.
-        let (device, node) = (fs::metadata("/dev/kvm")?.rdev(), root.join("dev/kvm"));
+        let device = fs::metadata("/dev/kvm")?.rdev();
+        let node = root.join("dev/kvm");
         mknod(&node, SFlag::S_IFCHR, Mode::S_IRUSR | Mode::S_IWUSR, device)?;
         chown(node, Some(spec.uid), None)?;
     }

@@ -37,7 +37,8 @@ pub(super) struct Ends {
 
 pub(super) fn launch(spec: &Spec, directory: &Path) -> io::Result<Launched> {
     let (arguments, ends) = prepare(spec)?;
-    let ((console, stdout), (errors, stderr)) = (io::pipe()?, io::pipe()?);
+    let (console, stdout) = io::pipe()?;
+    let (errors, stderr) = io::pipe()?;
     let stdin = File::open("/dev/null")?;
     match jail::fork_isolated().cannot("start QEMU")? {
         Fork::Parent(pid) => Ok(Launched { pid: Pid::from_raw(pid), console, errors, ends }),

@@ -78,7 +78,8 @@ impl Process {
 fn tail(pipe: PipeReader) -> io::Result<AbortOnDropHandle<String>> {
     let mut pipe = Receiver::from_owned_fd(pipe.into())?;
     Ok(AbortOnDropHandle::new(tokio::spawn(async move {
-        let (mut tail, mut buffer) = (Vec::new(), vec![0; 4096]);
+        let mut tail = Vec::new();
+        let mut buffer = vec![0; 4096];
         while let Ok(count @ 1..) = pipe.read(&mut buffer).await {
             tail.extend_from_slice(&buffer[..count]);
             tail.drain(..tail.len().saturating_sub(TAIL_BYTES));
