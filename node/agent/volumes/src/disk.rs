@@ -46,12 +46,14 @@ async fn upload(
     step: Arc<Upload>,
 ) -> Result<Outcome, Fault> {
     let began = Instant::now();
-    let (target, path) = (step.target()?, step.snapshot.file.path());
+    let target = step.target()?;
+    let path = step.snapshot.file.path();
     let mut resume = step.resume.lock().await;
     let upload = if let Some(upload) = resume.take() {
         upload
     } else {
-        let (parent, snapshot) = (step.purpose.parent.clone(), path.to_owned());
+        let parent = step.purpose.parent.clone();
+        let snapshot = path.to_owned();
         let changed = blocking(host, move |host| {
             Ok(parent.and_then(|parent| host.changes(&image_id(&parent), &snapshot)))
         });
@@ -85,7 +87,8 @@ async fn upload(
         upload_ms = began.elapsed().as_millis() as u64,
         "uploaded a checkpoint"
     );
-    let (image, snapshot) = (image_of(&checkpoint), path.to_owned());
+    let image = image_of(&checkpoint);
+    let snapshot = path.to_owned();
     let kept = blocking(host, move |host| host.keep(&snapshot, &image)).await;
     if let Err(error) = &kept {
         tracing::warn!(volume = step.record.name, "cannot cache the checkpoint: {error:#}");
@@ -144,8 +147,8 @@ async fn repair(
     step: &Repair,
 ) -> Result<Outcome, Fault> {
     let Repair { order, checkpoint, .. } = step;
-    let (damaged, store) =
-        (reference(checkpoint), stores.marked(&running.store_url, &running.cluster_id).await?);
+    let damaged = reference(checkpoint);
+    let store = stores.marked(&running.store_url, &running.cluster_id).await?;
     let store = store.scoped(Some(&damaged));
     if store.check_remotely().await?.is_some_and(|checked| !checked.readable) {
         let why = "cannot repair the checkpoint through the control nodes, because this agent did not have its volume last; \

@@ -96,7 +96,8 @@ impl Volumes {
     }
 
     fn start(shared: Shared, capacity: u64, pending: Option<Pending>) -> Self {
-        let (shared, stop) = (Arc::new(shared), CancellationToken::new());
+        let shared = Arc::new(shared);
+        let stop = CancellationToken::new();
         let startup = Startup::new(shared.clone(), pending);
         tokio::spawn(startup.clone().run(capacity, stop.clone()));
         Self { shared, startup, capacity, _stop_on_drop: Arc::new(stop.clone().drop_guard()), stop }
@@ -205,7 +206,8 @@ impl Volumes {
         let shared = &*self.shared;
         let mut passes = shared.passes.subscribe();
         let ticket = Ticket(shared, shared.update(|state| state.add_waiter(volume_id, attachment, access)));
-        let (mut most_bytes, mut progressed) = (0, Instant::now());
+        let mut most_bytes = 0;
+        let mut progressed = Instant::now();
         loop {
             {
                 let mut state = shared.state.lock();
@@ -214,7 +216,8 @@ impl Volumes {
                 }
                 let (reason, bytes) = state.waits_for(volume_id).unwrap_or_default();
                 if bytes > most_bytes || state.is_working_for(volume_id) {
-                    (most_bytes, progressed) = (bytes.max(most_bytes), Instant::now());
+                    most_bytes = bytes.max(most_bytes);
+                    progressed = Instant::now();
                 } else if progressed.elapsed() >= STALL_TIMEOUT {
                     return Err(MountError::Machine(format!("no progress for 10 minutes while {reason}")));
                 }

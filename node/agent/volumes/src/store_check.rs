@@ -51,7 +51,8 @@ async fn check_periodically(
     cluster_id: &str,
     status: &watch::Sender<VolumeStatus>,
 ) {
-    let (began, mut backoff) = (Instant::now(), Backoff::new(FIRST_RETRY, MAX_RETRY));
+    let began = Instant::now();
+    let mut backoff = Backoff::new(FIRST_RETRY, MAX_RETRY);
     loop {
         let mut check = pin!(stores.marked(url, cluster_id));
         let in_time = timeout(DEADLINE, &mut check).await;

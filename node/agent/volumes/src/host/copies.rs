@@ -128,9 +128,11 @@ impl Host {
     }
 
     fn mount(&self, record: &Record) -> Result<Outcome> {
-        let (image, data) = (self.image(record.copy_id), self.data(record.copy_id));
+        let image = self.image(record.copy_id);
+        let data = self.data(record.copy_id);
         if !image.try_exists()? || Superblock::read(&image)?.is_none() {
-            let (name, image) = (&record.name, image.display());
+            let name = &record.name;
+            let image = image.display();
             bail!(MountError::Volume(format!(
                 "the image {image} of volume {name} is missing or has no file system"
             )));
@@ -244,10 +246,12 @@ impl Host {
 
     fn capture(&self, capture: &Capture) -> Result<Outcome> {
         let copy_id = capture.record.copy_id;
-        let (image, data) = (self.image(copy_id), self.data(copy_id));
+        let image = self.image(copy_id);
+        let data = self.data(copy_id);
         let mut snapshot =
             Snapshot { file: self.temp_file(), repaired: capture.record.repaired, ..Snapshot::default() };
-        let (clone, mut time) = (snapshot.file.path(), SystemTime::now());
+        let clone = snapshot.file.path();
+        let mut time = SystemTime::now();
         if !capture.mounted {
             if self.has_overflow(copy_id) {
                 self.mount(&capture.record)?;

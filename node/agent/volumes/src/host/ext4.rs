@@ -36,9 +36,14 @@ impl Superblock {
             u64::from(u32::from_le_bytes([bytes[at], bytes[at + 1], bytes[at + 2], bytes[at + 3]]))
         };
         // The offsets are those of `struct ext4_super_block`. A volume has fewer than 2^32 blocks.
-        let (blocks, free, overhead, log_block_size) = (field(0x04), field(0x0c), field(0x248), field(0x18));
-        let (magic, state) = (field(0x38) & 0xffff, field(0x38) >> 16);
-        let (needs_recovery, last_orphan) = (field(0x60) & 0x4 != 0, field(0xe8));
+        let blocks = field(0x04);
+        let free = field(0x0c);
+        let overhead = field(0x248);
+        let log_block_size = field(0x18);
+        let magic = field(0x38) & 0xffff;
+        let state = field(0x38) >> 16;
+        let needs_recovery = field(0x60) & 0x4 != 0;
+        let last_orphan = field(0xe8);
         Ok((magic == 0xef53).then(|| Self {
             used_bytes: blocks.saturating_sub(free + overhead) << (10 + log_block_size.min(6)),
             is_clean: state == 1 && !needs_recovery && last_orphan == 0,

@@ -61,7 +61,10 @@ fn parse(text: &str) -> Option<Vec<Extent>> {
     for (index, row) in rows.iter().enumerate() {
         let fields: Vec<_> = row.split(':').map(str::trim).collect();
         let start = |field: usize| fields.get(field)?.split("..").next()?.trim().parse::<u64>().ok();
-        let (number, logical, physical, length) = (start(0)?, start(1)?, start(2)?, start(3)?);
+        let number = start(0)?;
+        let logical = start(1)?;
+        let physical = start(2)?;
+        let length = start(3)?;
         if number != index as u64 || extents.last().is_some_and(|last| last.blocks.end > logical) {
             return None;
         }

@@ -55,7 +55,8 @@ pub(super) fn prepare(tools: &Tools, image: &Path, clone: &Path) -> Result<()> {
 }
 
 fn clone_in_pieces(image: &Path, clone: &Path) -> io::Result<()> {
-    let (from, to) = (File::open(image)?, File::create_new(clone)?);
+    let from = File::open(image)?;
+    let to = File::create_new(clone)?;
     to.set_len(from.metadata()?.len())?;
     let mut next = 0;
     loop {

@@ -110,7 +110,8 @@ impl Host {
     /// Replaces a record atomically and durably.
     pub(super) fn save(&self, record: &Record) -> Result<()> {
         let path = self.record(record.copy_id);
-        let (next, text) = (path.with_extension("tmp"), record.encode()?);
+        let next = path.with_extension("tmp");
+        let text = record.encode()?;
         let written = File::create(&next).and_then(|mut file| file.write_all(text.as_bytes()));
         written.with_context(|| format!("cannot write {}", next.display()))?;
         commit(&next, &path)

@@ -65,8 +65,10 @@ impl Host {
     /// A reflink excludes writes while it is made, so it has what the disk would have after a power failure. The
     /// upload finds out whether it differs from the head.
     pub(super) fn capture_raw(&self, capture: &Capture) -> Result<Outcome> {
-        let (image, file) = (self.image(capture.record.copy_id), self.temp_file());
-        let (began, mut time) = (Instant::now(), SystemTime::now());
+        let image = self.image(capture.record.copy_id);
+        let file = self.temp_file();
+        let began = Instant::now();
+        let mut time = SystemTime::now();
         if capture.purpose.offer.is_none() {
             time = fs::metadata(&image).and_then(|found| found.modified()).unwrap_or(time);
         }

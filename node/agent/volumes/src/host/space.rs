@@ -58,7 +58,8 @@ impl Host {
     /// Returns the free space of the agent's own XFS to the disk. XFS keeps the ranges below 1 MiB, and reuses them.
     pub(super) fn trim(&self) {
         let mut ledger = self.ledger.lock();
-        (ledger.trimmed, ledger.has_removed) = (Some(Instant::now()), false);
+        ledger.trimmed = Some(Instant::now());
+        ledger.has_removed = false;
         drop(ledger);
         // On any other directory, `fstrim` would trim the machine's own file system.
         let images = self.images();

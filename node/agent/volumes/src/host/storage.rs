@@ -36,7 +36,8 @@ impl Host {
     }
 
     fn mount_xfs(&self) -> Result<()> {
-        let (file, images) = (self.backing_file(), self.images());
+        let file = self.backing_file();
+        let images = self.images();
         if self.has_failed() {
             loops::unmount(&images, MntFlags::empty()).context(
                 "the file system for volume images has shut down; free some disk space, and stop the agent's \

@@ -23,11 +23,13 @@ impl State {
                 self.images.contains_key(&head.digest) || self.images.contains_key(&image_of(head))
             });
             if descends(copy, assignment, &plan.cluster_id) || has_image || planted(Bug::StaleCopyTrusted) {
-                (copy.record.lineage, copy.unsaved) = (Some(Lineage::at(assignment)), true);
+                copy.record.lineage = Some(Lineage::at(assignment));
+                copy.unsaved = true;
             } else if self.is_open {
                 mark(Mark::StaleCopyFound);
                 // Until the image directory is open, its images are unknown, and no step uses the copy.
-                (copy.record.is_stale, copy.unsaved) = (true, true);
+                copy.record.is_stale = true;
+                copy.unsaved = true;
             }
         }
     }

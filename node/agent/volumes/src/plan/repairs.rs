@@ -53,7 +53,8 @@ impl State {
         for record in repair.copies {
             self.copies.entry(record.copy_id).and_modify(|copy| copy.has_repaired = true);
         }
-        let (repair_id, checkpoint) = (repair.order.repair_id, repair.checkpoint.name);
+        let repair_id = repair.order.repair_id;
+        let checkpoint = repair.checkpoint.name;
         self.repaired.push((RepairOffer { repair_id, checkpoint, replacement }, now + OFFER_FOR));
     }
 

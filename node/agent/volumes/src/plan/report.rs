@@ -64,7 +64,8 @@ fn splice<T: PartialEq>(
     key: fn(&T) -> &str,
     new: impl IntoIterator<Item = T>,
 ) -> bool {
-    let (range, new) = (range_of(items, volume_id, key), new.into_iter().collect::<Vec<_>>());
+    let range = range_of(items, volume_id, key);
+    let new = new.into_iter().collect::<Vec<_>>();
     let differs = items[range.clone()] != new;
     if differs {
         items.splice(range, new);
@@ -114,7 +115,8 @@ impl State {
         let offers = self.assigned_copies().filter_map(|(assignment, copy)| self.offer(assignment, copy));
         let offers: Vec<_> = offers.collect();
         let faults: Vec<_> = self.assigned_copies().filter_map(|(_, copy)| fault(copy?)).collect();
-        let (damage, repairs) = (self.damage_reports(), self.repair_offers());
+        let damage = self.damage_reports();
+        let repairs = self.repair_offers();
 
         let mut copies: Vec<_> = self.copies.values().collect();
         copies.sort_by_cached_key(|copy| {
@@ -210,7 +212,8 @@ impl State {
             });
         }
         for copy in self.copies.values().filter(|copy| plan.order_for(copy) == Some(CopyAction::Salvage)) {
-            let (id, used_bytes) = (copy.record.copy_id.to_string(), copy.used_bytes);
+            let id = copy.record.copy_id.to_string();
+            let used_bytes = copy.used_bytes;
             activities.push(VolumeActivity {
                 id,
                 used_bytes,
@@ -279,7 +282,8 @@ impl State {
                 format!("waiting for the previous sandbox to release volume {name}")
             }
             (None, Some(Transfer { done_bytes, total_bytes, error, .. })) => {
-                let (done, total) = (done_bytes >> 20, total_bytes.div_ceil(1 << 20));
+                let done = done_bytes >> 20;
+                let total = total_bytes.div_ceil(1 << 20);
                 let error = if error.is_empty() { error } else { format!("; retrying after: {error}") };
                 return Some((
                     format!("downloading volume {name}: {done} of {total} MiB{error}"),

@@ -27,7 +27,8 @@ impl State {
             self.plan.as_ref().map_or(Duration::ZERO, |plan| plan.interval / REVIEWS_PER_CHECKPOINT);
         let is_due = now >= self.reviewed + interval.clamp(SHORTEST_REVIEW_INTERVAL, LONGEST_REVIEW_INTERVAL);
         if is_due || self.is_review() || self.copies.is_empty() {
-            (self.scope, self.reviewed) = (Scope::All, now);
+            self.scope = Scope::All;
+            self.reviewed = now;
             self.postponed.clear();
         }
     }

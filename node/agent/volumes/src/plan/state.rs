@@ -109,7 +109,8 @@ impl Plan {
         if offer.is_final || !copy.record.is_machine {
             offer.repair_id.clone_from(&assignment.repair_id);
         }
-        let (sequence, parent) = (assignment.next_sequence, assignment.head.as_ref().map(reference));
+        let sequence = assignment.next_sequence;
+        let parent = assignment.head.as_ref().map(reference);
         (!copy.record.is_stale).then_some(Purpose { cluster_id, sequence, parent, offer: Some(offer) })
     }
 }

@@ -243,7 +243,8 @@ fn capture_step(plan: &Plan, copy: &LocalCopy, has_failed: bool, now: Instant) -
     if is_head && purpose.is_periodic() {
         return None;
     }
-    let (waited, spacing) = (now.duration_since(copy.examined), copy.frozen * FREEZE_SPACING);
+    let waited = now.duration_since(copy.examined);
+    let spacing = copy.frozen * FREEZE_SPACING;
     if purpose.is_periodic() && (copy.record.is_machine || waited < plan.interval.max(spacing))
         || has_failed && copy.mounted && waited < spacing
     {

@@ -60,7 +60,8 @@ impl State {
     }
 
     pub(crate) fn stop(&mut self) {
-        (self.stopping, self.scope) = (true, Scope::All);
+        self.stopping = true;
+        self.scope = Scope::All;
         self.drop_obsolete();
     }
 
@@ -83,7 +84,8 @@ impl State {
             let reported = copy.finished.as_ref().filter(|finished| finished.repaired);
             let reported = reported.and_then(|finished| finished.checkpoint.as_ref());
             if copy.record.repaired && reported.zip(head).is_some_and(|(own, head)| own.name == head.name) {
-                (copy.record.repaired, copy.unsaved) = (false, true);
+                copy.record.repaired = false;
+                copy.unsaved = true;
             }
             let now = plan.purpose_for(copy).filter(|_| !self.stopping);
             // An upload that is not running gives way to a capture that also fulfils a newer request.
@@ -143,7 +145,8 @@ impl State {
             Step::Unmount(record) => {
                 // The next mount may have another loop device, and with it another write counter.
                 let copy = self.copies.get_mut(&record.copy_id)?;
-                (copy.clean, copy.is_undisturbed) = (None, false);
+                copy.clean = None;
+                copy.is_undisturbed = false;
             }
             Step::Evict(image) => drop(self.images.remove(image)?),
             // The first checkpoint with a digest gets its image.
@@ -172,7 +175,8 @@ impl State {
         result: Result<Outcome, Fault>,
         now: Instant,
     ) -> Option<String> {
-        let (key, step) = (done.step.key(), done.step);
+        let key = done.step.key();
+        let step = done.step;
         let previous = self.failures.remove(&key);
         let attempts = previous.as_ref().map_or(0, |failure| failure.attempts);
         let mut delay = (FIRST_RETRY * 2_u32.pow(attempts.min(8))).min(MAX_RETRY);
@@ -221,7 +225,8 @@ impl State {
                 if let Step::Capture(capture) = &step
                     && let Some(copy) = self.copies.get_mut(&capture.record.copy_id)
                 {
-                    (copy.examined, copy.frozen) = (now, now.duration_since(done.began).min(FREEZE_TIMEOUT));
+                    copy.examined = now;
+                    copy.frozen = now.duration_since(done.began).min(FREEZE_TIMEOUT);
                 }
                 if matches!((&step, &error), (Step::Download(d), MountError::Volume(_)) if d.headroom.is_some())
                     || matches!(step, Step::Repair(_))
@@ -326,11 +331,13 @@ impl State {
                 // An upload or a plan may have changed these while the step ran.
                 let Record { lineage, is_stale, .. } = copy.record.clone();
                 copy.record = Record { lineage, is_stale, ..record.clone() };
-                (copy.unsaved, copy.mounted) = (copy.record != record, true);
+                copy.unsaved = copy.record != record;
+                copy.mounted = true;
             }
             (Step::Unmount(record), _) => {
                 let copy = self.copies.get_mut(&record.copy_id)?;
-                (copy.mounted, copy.has_failed) = (false, false);
+                copy.mounted = false;
+                copy.has_failed = false;
             }
             (Step::Save(record), _) => {
                 let copy = self.copies.get_mut(&record.copy_id)?;
@@ -347,8 +354,10 @@ impl State {
             }
             (Step::Capture(capture), outcome) => {
                 let copy = self.copies.get_mut(&capture.record.copy_id)?;
-                let (record, purpose) = (capture.record, capture.purpose);
-                (copy.examined, copy.frozen) = (now, Duration::ZERO);
+                let record = capture.record;
+                let purpose = capture.purpose;
+                copy.examined = now;
+                copy.frozen = Duration::ZERO;
                 let snapshot = match outcome {
                     Outcome::Captured(mut snapshot) => {
                         // The time of the image would make a stale copy look newer than the head.
@@ -382,7 +391,8 @@ impl State {
                 let copy = self.copies.get_mut(&upload.record.copy_id)?;
                 if damage.is_some() && upload.snapshot.is_parent {
                     // The next capture takes a snapshot, from which the lost data is uploaded.
-                    (copy.upload, copy.clean) = (None, None);
+                    copy.upload = None;
+                    copy.clean = None;
                 } else {
                     copy.uploaded(&upload, checkpoint);
                 }
