@@ -65,7 +65,8 @@ impl Attributes {
 
     pub fn apply_to_link(&self, directory: BorrowedFd<'_>, name: &OsStr) -> io::Result<()> {
         if let Some((uid, gid)) = self.owner {
-            let (user, group) = (Some(Uid::from_raw(uid)), Some(Gid::from_raw(gid)));
+            let user = Some(Uid::from_raw(uid));
+            let group = Some(Gid::from_raw(gid));
             chownat(directory, name, user, group, AtFlags::SYMLINK_NOFOLLOW)
                 .map_err(|error| cannot_own(uid, gid, &error.into()))?;
         }

@@ -36,7 +36,8 @@ fn resolve(path: &Path, links: &mut usize) -> io::Result<PathBuf> {
         }
         resolved = resolve(&resolved.join(fs::read_link(&next)?), links)?;
         if ![0, geteuid().as_raw(), fs::symlink_metadata(&resolved)?.uid()].contains(&found.uid()) {
-            let (link, target) = (next.display(), resolved.display());
+            let link = next.display();
+            let target = resolved.display();
             let why = format!(
                 "the owner of the symbolic link {link} does not own its target; copy to {target} directly"
             );

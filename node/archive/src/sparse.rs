@@ -16,7 +16,8 @@ const BLOCK_BYTES: u64 = 512;
 /// The parts of the first `size` bytes that hold data, followed by an empty range at `size`. `None` if the file system
 /// does not report them. This moves the file's position.
 pub(crate) fn data_ranges(file: &File, size: u64) -> Option<Vec<Range<u64>>> {
-    let (mut ranges, mut position) = (Vec::new(), 0);
+    let mut ranges = Vec::new();
+    let mut position = 0;
     while position < size {
         let start = match seek(file, SeekFrom::Data(position)) {
             Ok(start) if start < size => (start - start % BLOCK_BYTES).max(position),
@@ -39,7 +40,8 @@ pub(crate) fn write(
     mut file: &File,
     ranges: &[Range<u64>],
 ) -> io::Result<bool> {
-    let (size, stored) = (header.entry_size()?, ranges.iter().map(|range| range.end - range.start).sum());
+    let size = header.entry_size()?;
+    let stored = ranges.iter().map(|range| range.end - range.start).sum();
     header.set_entry_type(EntryType::GNUSparse);
     header.set_size(stored);
     let gnu = header.as_gnu_mut().ok_or(io::ErrorKind::InvalidInput)?;
