@@ -87,7 +87,8 @@ impl Client {
                 let (channel, slot) = server.connections.take();
                 (channel, None, Some(slot))
             };
-            let (server, transport) = (server.address.as_str(), self.metadata.attach(channel));
+            let server = server.address.as_str();
+            let transport = self.metadata.attach(channel);
             if probes
                 && let Some(failure) = probe(server, transport.clone(), attempts.budget(Span::Short)).await
             {

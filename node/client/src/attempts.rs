@@ -202,7 +202,8 @@ impl<'a> Attempts<'a> {
             }
             Failure::Tls(refusal) => {
                 tracing::debug!(server = %refusal.server, error = %refusal.message, "TLS failed");
-                let (server, message) = (refusal.server.clone(), refusal.message.clone());
+                let server = refusal.server.clone();
+                let message = refusal.message.clone();
                 self.note(ServerFailure { server, kind: ServerFailureKind::NotConnected, message });
                 self.misconfigured.push((self.server, ClientError::Refused(refusal)));
                 None

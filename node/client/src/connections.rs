@@ -133,7 +133,8 @@ impl Connections {
         if let Some((channel, calls)) = shared.iter().find(|(_, calls)| Arc::strong_count(calls) <= CALLS) {
             return (channel.clone(), CallSlot(Arc::clone(calls)));
         }
-        let (channel, calls) = (self.dialer.connect_lazy(&self.endpoint, CONNECT_TIMEOUT), Arc::new(()));
+        let channel = self.dialer.connect_lazy(&self.endpoint, CONNECT_TIMEOUT);
+        let calls = Arc::new(());
         shared.push((channel.clone(), Arc::clone(&calls)));
         (channel, CallSlot(calls))
     }

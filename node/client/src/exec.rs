@@ -231,7 +231,8 @@ impl Exec {
     /// therefore arrives later. Returns `false` if the process exited first.
     pub async fn deliver(self, message: Input) -> Result<bool, ClientError> {
         let Self { input, mut output } = self;
-        let (mut unsent, mut needs_marker) = (Bytes::new(), false);
+        let mut unsent = Bytes::new();
+        let mut needs_marker = false;
         if let Input::Stdin(bytes) = message {
             unsent = bytes;
         } else {
@@ -390,7 +391,8 @@ impl ExecOutput {
         self.skipped = wanted.map_or(0, |wanted| started.offset.saturating_sub(wanted));
         self.grow_window(started.stdin_window);
         self.full_window = started.stdin_window;
-        (self.process, self.offset) = (started.process, started.offset);
+        self.process = started.process;
+        self.offset = started.offset;
     }
 
     fn count(&mut self, bytes: Bytes) -> Bytes {

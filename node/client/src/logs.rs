@@ -57,7 +57,8 @@ struct Open {
 
 impl LogStream {
     pub(crate) async fn open(client: Client, request: StreamLogsRequest) -> Result<Self, ClientError> {
-        let (began, repeatable) = (Instant::now(), request.tail_lines == 0);
+        let began = Instant::now();
+        let repeatable = request.tail_lines == 0;
         let mut logs =
             Self { client, request, began, open: None, silent: None, repeatable, lost: None, gaps: 0 };
         logs.open = Some(logs.connect(&logs.client, None).await?);
@@ -80,7 +81,8 @@ impl LogStream {
             return Err(broken(server, status));
         }
         // When to stop resuming. It is set at the first failure, and cleared once a stream makes progress.
-        let (mut until, mut failed_server) = (None, None);
+        let mut until = None;
+        let mut failed_server = None;
         loop {
             let Some(open) = &mut self.open else {
                 let until = *until.get_or_insert_with(|| self.end_of_retries());
@@ -107,7 +109,8 @@ impl LogStream {
                     Status::unavailable(format!("the log stream was silent for {} s", silence.as_secs()))
                 }
             };
-            (self.open, failed_server) = (None, Some(index));
+            self.open = None;
+            failed_server = Some(index);
             let server = &self.client.server(index).address;
             let transient = matches!(Failure::of(server, &status), Failure::Transient { .. });
             let error = broken(server, &status);
@@ -133,7 +136,8 @@ impl LogStream {
     fn accept(&mut self, message: StreamLogsResponse) -> Option<Vec<u8>> {
         let StreamLogsResponse { data, position, gap } = message;
         if !position.is_empty() || !data.is_empty() {
-            (self.request.position, self.repeatable) = (position, false);
+            self.request.position = position;
+            self.repeatable = false;
         }
         self.gaps += u64::from(gap);
         (gap || !data.is_empty()).then_some(data)

@@ -50,8 +50,8 @@ impl ResumeTurns {
 
     fn withhold_one(&self) {
         let Ok(withholding) = Arc::clone(&self.withholdings).try_acquire_owned() else { return };
-        let (free, until) =
-            (Arc::clone(&self.free), Instant::now() + LONGEST_WITHHOLDING.mul_f64(rand::random()));
+        let free = Arc::clone(&self.free);
+        let until = Instant::now() + LONGEST_WITHHOLDING.mul_f64(rand::random());
         tokio::spawn(async move {
             let _held = (withholding, timeout_at(until, free.acquire()).await);
             sleep_until(until).await;
@@ -61,7 +61,8 @@ impl ResumeTurns {
 
 impl Turn<'_> {
     pub(crate) async fn run<T>(self, attempt: impl Future<Output = T>) -> T {
-        let (began, mut attempt) = (Instant::now(), pin!(attempt));
+        let began = Instant::now();
+        let mut attempt = pin!(attempt);
         if let Ok(result) = timeout(LONGEST_TURN, &mut attempt).await {
             return result;
         }
@@ -88,7 +89,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn an_overloaded_server_resumes_every_task_and_the_turns_return() {
         // It makes 16 handshakes a second, in order, even if their callers have left.
-        let (turns, busy_until) = (ResumeTurns::new(), Cell::new(Instant::now()));
+        let turns = ResumeTurns::new();
+        let busy_until = Cell::new(Instant::now());
         let handshake = async || {
             busy_until.set(busy_until.get().max(Instant::now()) + Duration::from_secs(1) / 16);
             timeout(CONNECT_TIMEOUT, sleep_until(busy_until.get())).await
@@ -101,7 +103,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn attempts_that_wait_for_an_agent_give_up_their_turns() {
-        let (turns, began) = (ResumeTurns::new(), Instant::now());
+        let turns = ResumeTurns::new();
+        let began = Instant::now();
         let wait = async |_| turns.take().await.run(sleep(RESUME_WITHIN)).await;
         join_all((0..10 * TURNS).map(wait)).await;
         assert!(began.elapsed() < RESUME_WITHIN + 10 * LONGEST_TURN);

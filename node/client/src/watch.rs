@@ -118,7 +118,8 @@ impl Watch {
             None => self.now(client).await?,
         };
         let server = client.server(attempts.server);
-        let (filter, cluster_id) = (Some(self.filter.clone()), self.cluster_id.clone());
+        let filter = Some(self.filter.clone());
+        let cluster_id = self.cluster_id.clone();
         let request = v1::WatchEventsRequest { from_revision: from, filter, cluster_id };
         let budget = attempts.budget(Span::Stream);
         let (channel, place) = server.connections.take();

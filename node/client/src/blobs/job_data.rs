@@ -184,7 +184,8 @@ fn packs(mut group: Vec<Input<'_>>) -> Vec<Vec<Input<'_>>> {
     if group.iter().map(|(content, _)| content.len()).sum::<usize>() < MIN_GROUP_BYTES {
         return Vec::new();
     }
-    let (mut packs, mut size) = (Vec::<Vec<_>>::new(), 0);
+    let mut packs = Vec::<Vec<_>>::new();
+    let mut size = 0;
     for input in group {
         size += input.0.len();
         match packs.last_mut() {

@@ -78,9 +78,11 @@ impl Client {
     ) -> Result<v1::Blob, UploadError> {
         self.require_images().await?;
         let resuming = self.for_resuming();
-        let (mut attempts, mut restarts) = (Attempts::new(self), 0);
+        let mut attempts = Attempts::new(self);
+        let mut restarts = 0;
         loop {
-            let (began, mut was_read) = (Instant::now(), false);
+            let began = Instant::now();
+            let mut was_read = false;
             let attempt =
                 Box::pin(self.try_upload(attempts.server, start.clone(), &mut source, &mut was_read));
             let failure = match attempt.await.map_err(UploadError::Source)? {

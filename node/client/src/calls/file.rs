@@ -29,8 +29,9 @@ impl Client {
         self.call_agent(Kind::LONG, |attempt| async move {
             let response =
                 stubs::file(attempt.transport()).list_files(attempt.request(request.clone())).await?;
-            let (mut responses, mut all, mut bytes) =
-                (response.into_inner(), v1::ListFilesResponse::default(), 0);
+            let mut responses = response.into_inner();
+            let mut all = v1::ListFilesResponse::default();
+            let mut bytes = 0;
             while let Some(part) = responses.message().await? {
                 bytes += part.encoded_len();
                 if bytes > MAX_LIST_BYTES || all.files.len() + part.files.len() > MAX_LIST_ENTRIES {

@@ -51,7 +51,8 @@ impl Client {
             request.page_token = all.next_page_token;
             let page = self.unary(Kind::SHORT, &request).await?;
             all.records.extend(page.records);
-            (all.until, all.next_page_token) = (page.until, page.next_page_token);
+            all.until = page.until;
+            all.next_page_token = page.next_page_token;
         }
         Ok(all)
     }

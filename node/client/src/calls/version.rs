@@ -167,13 +167,15 @@ impl Client {
     }
 
     async fn read_version(&self, needed: u64) -> Result<Option<Outdated>, ClientError> {
-        let (began, mut current_revision) = (Instant::now(), None);
+        let began = Instant::now();
+        let mut current_revision = None;
         loop {
             let asked = self.call_at(Kind::SHORT, v1::GetStatusRequest {}, |channel, request| async move {
                 crate::stubs::cluster(channel).get_status(request).await
             });
             let (server, status) = asked.await?;
-            let (server, version) = (self.server(server).address.clone(), status.cluster_version);
+            let server = self.server(server).address.clone();
+            let version = status.cluster_version;
             if version >= needed {
                 *self.cluster_version.lock() = Some((version, Instant::now()));
                 return Ok(None);

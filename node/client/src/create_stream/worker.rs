@@ -134,7 +134,8 @@ impl Worker {
 
     /// Runs until every create has a response, the stream fails for good, or the caller stops receiving.
     pub(super) async fn run(mut self) {
-        let (answers, mut stream) = (self.answers.clone(), None);
+        let answers = self.answers.clone();
+        let mut stream = None;
         tokio::select! {
             () = self.work(&mut stream) => {}
             () = answers.closed() => {}
@@ -262,14 +263,17 @@ impl Worker {
         let opened = timeout(budget, opening).await;
         let (inbound, window) = opened.map_err(|_| Failure::timed_out(&server.address, budget))??;
         let to_send = self.unanswered.keys().copied().collect();
-        let (server, later, heard) = (attempts.server, BTreeSet::new(), Instant::now());
+        let server = attempts.server;
+        let later = BTreeSet::new();
+        let heard = Instant::now();
         Ok(Open { server, outbound, inbound, _slot: place, window, to_send, later, useful: false, heard })
     }
 
     /// Sends and receives until the stream breaks, and returns the failure. Returns `None` if the work is done or the
     /// caller has gone.
     async fn serve(&mut self, open: &mut Open) -> Option<Failure> {
-        let (answers, outbound) = (self.answers.clone(), open.outbound.clone());
+        let answers = self.answers.clone();
+        let outbound = open.outbound.clone();
         let idle_timeout = (self.client.deadline() / SHARE_OF_ONE_TRY).clamp(SHORTEST_TRY, LONGEST_SILENCE);
         let address = self.client.server(open.server).address.clone();
         loop {
@@ -369,7 +373,8 @@ impl Worker {
                 Err(ClientError::refused(address, &tonic::Status::data_loss("the response has no result")))
             }
         };
-        (open.useful, open.heard) = (true, Instant::now());
+        open.useful = true;
+        open.heard = Instant::now();
         self.urgent -= usize::from(is_urgent(&known.create));
         self.unanswered.remove(&sequence);
         self.keep(CreateAnswer { sequence, result });
@@ -449,7 +454,8 @@ mod tests {
     #[tokio::test]
     async fn an_oversized_create_is_not_sent() {
         let client = Client::builder().servers(["n1:1"]).build().unwrap();
-        let ((_creates, receiver), (answers, _receiver)) = (mpsc::channel(1), mpsc::channel(1));
+        let (_creates, receiver) = mpsc::channel(1);
+        let (answers, _receiver) = mpsc::channel(1);
         let mut worker = Worker::new(client, String::new(), receiver, answers);
         worker.take(Ok(v1::CreateSandboxRequest {
             args: vec!["x".repeat(LONGEST_CREATE)],
@@ -466,7 +472,8 @@ mod tests {
     #[tokio::test]
     async fn a_client_forgotten_while_idle_takes_a_new_id() {
         let client = Client::builder().servers(["n1:1"]).build().unwrap();
-        let ((_creates, receiver), (answers, _receiver)) = (mpsc::channel(1), mpsc::channel(1));
+        let (_creates, receiver) = mpsc::channel(1);
+        let (answers, _receiver) = mpsc::channel(1);
         let mut worker = Worker::new(client, String::new(), receiver, answers);
         for number in 1..=3 {
             worker.take(Ok(v1::CreateSandboxRequest::default()));

@@ -142,7 +142,8 @@ impl Write<'_> {
         {
             let metadata = owner.as_ref().unwrap_or(self.caller).with_middleware_of(self.caller);
             let is_borrowed = metadata.is_guest_of(owner.as_ref());
-            let (sessions, connections) = (Arc::clone(sessions), servers[server].connections.clone());
+            let sessions = Arc::clone(sessions);
+            let connections = servers[server].connections.clone();
             runtime.spawn(stop.clone().run_until_cancelled_owned(async move {
                 let (channel, _slot) = connections.take();
                 sessions.run(server, metadata.attach(channel), is_borrowed).await;

@@ -99,7 +99,8 @@ impl Session {
 
 impl Writes {
     fn take_request(&mut self) -> v1::MultiplexWritesRequest {
-        let (mut writes, mut bytes) = (Vec::new(), 0);
+        let mut writes = Vec::new();
+        let mut bytes = 0;
         while bytes < FULL_MESSAGE_BYTES
             && let Some((_, write)) = self.unsent.pop_first()
         {

@@ -164,7 +164,9 @@ mod tests {
 
     #[test]
     fn a_silent_leader_is_left_when_a_follower_reports_a_later_term() {
-        let (sessions, leader, follower) = (Sessions::new(2), Arc::<Session>::default(), Arc::default());
+        let sessions = Sessions::new(2);
+        let leader = Arc::<Session>::default();
+        let follower = Arc::default();
         let chosen = || sessions.choose(1, true).map(|(server, _)| server);
         sessions.note_leader(0, &leader, v1::KnownLeader { term: 3, is_this_node: true });
         assert_eq!(chosen(), None);

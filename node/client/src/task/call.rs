@@ -50,7 +50,8 @@ impl Call {
         let mut client = client.with_deadline(RESUME_WITHIN);
         client.unreachable_after = None;
         client.prefer(client.servers().position(|server| server == self.server).map_or(0, |index| index + 1));
-        let (task, earlier) = (&self.task, attempts.load(Ordering::Relaxed));
+        let task = &self.task;
+        let earlier = attempts.load(Ordering::Relaxed);
         let mut resumed = pin!(client.call_agent(Kind::RESUME, |attempt| async {
             let resume = v1::ResumeTask {
                 sandbox_id: task.sandbox_id.clone(),
@@ -120,7 +121,8 @@ impl Call {
         match error {
             _ if is_denied || error.is(Reason::TaskNotStarted) => error,
             ClientError::Refused(mut refusal) => {
-                (refusal.code, refusal.reason) = (Code::Aborted, Some(Reason::ExecBroken.to_string()));
+                refusal.code = Code::Aborted;
+                refusal.reason = Some(Reason::ExecBroken.to_string());
                 refusal.message = explain(&refusal.message);
                 ClientError::Refused(refusal)
             }

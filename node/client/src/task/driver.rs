@@ -109,7 +109,8 @@ impl Driver {
     /// Starts the task, and runs until it has ended, the program has dropped it, or a resume has failed.
     pub(super) async fn run(mut self) {
         // A close that is not confirmed is repeated once, so that a dropped command does not run on.
-        let (mut repeats_close, mut late) = (true, None);
+        let mut repeats_close = true;
+        let mut late = None;
         let error = loop {
             let began = Instant::now();
             let ended = self.exchange(late.take()).await;
@@ -153,7 +154,8 @@ impl Driver {
             disconnect_grace_millis: grace.as_millis() as u32,
             ..Default::default()
         });
-        let (mut heard, mut pinged) = (Instant::now(), None);
+        let mut heard = Instant::now();
+        let mut pinged = None;
         loop {
             self.flush();
             let due =
@@ -191,7 +193,8 @@ impl Driver {
 
     /// `None`: the program sends no more.
     fn push(&mut self, input: Option<v1::ExecInput>) {
-        (self.has_inputs, self.ping_interval) = (input.is_some(), FIRST_PING);
+        self.has_inputs = input.is_some();
+        self.ping_interval = FIRST_PING;
         let end = v1::ExecInput { input: Some(Input::EndOfStdin(v1::EndOfInput {})) };
         if let Some(input) = input.or(self.channels.end_closes_stdin.then_some(end)) {
             let weight = weight(input.encoded_len());
@@ -260,7 +263,8 @@ impl Driver {
     }
 
     fn send(&mut self, frame: v1::CallerFrame) {
-        (self.acknowledged, self.last_sent) = (self.consumed(), Instant::now());
+        self.acknowledged = self.consumed();
+        self.last_sent = Instant::now();
         self.call.send(v1::CallerFrame { acknowledged: self.acknowledged.sequence, ..frame });
     }
 

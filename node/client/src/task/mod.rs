@@ -217,11 +217,13 @@ impl Client {
             start.task.as_ref().and_then(|task| task.task.as_ref()),
             Some(Task::File(_) | Task::Attach(_) | Task::Start(v1::StartTask { detach: true, .. }))
         );
-        let ((sender, inputs), (outputs, delivered)) = (mpsc::channel(AHEAD), mpsc::unbounded_channel());
+        let (sender, inputs) = mpsc::channel(AHEAD);
+        let (outputs, delivered) = mpsc::unbounded_channel();
         let consumed = watch::Sender::default();
         let (dropped, running) = self.open_tasks.add();
         let extra_window = Arc::default();
-        let (server, guard) = (call.server.clone(), Arc::new(dropped.clone().drop_guard()));
+        let server = call.server.clone();
+        let guard = Arc::new(dropped.clone().drop_guard());
         let counts_stdin = !matches!(rpc, Rpc::Forward | Rpc::Socket);
         let channels = Channels {
             inputs,
@@ -279,7 +281,8 @@ impl Outputs {
     }
 
     pub(crate) async fn merge(mut self) -> Result<v1::TaskResult, ClientError> {
-        let (mut all, mut bytes) = (v1::TaskResult::default(), 0);
+        let mut all = v1::TaskResult::default();
+        let mut bytes = 0;
         while let Some(output) = self.next_of_operation().await? {
             let Output::Result(result) = output else { continue };
             bytes += result.encoded_len();
@@ -297,8 +300,9 @@ impl Outputs {
     }
 
     pub(crate) fn broken(&self, message: &str) -> ClientError {
-        let (code, reason, message) =
-            (Code::Aborted.into(), Reason::ExecBroken.to_string(), message.to_owned());
+        let code = Code::Aborted.into();
+        let reason = Reason::ExecBroken.to_string();
+        let message = message.to_owned();
         let refusal = v1::CallRefusal { code, reason, message, ..Default::default() };
         ClientError::Refused(Box::new(Refusal::of_stream(&self.server, refusal)))
     }
