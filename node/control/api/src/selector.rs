@@ -133,7 +133,8 @@ impl Parser<'_> {
             self.rest = rest;
             return Ok(word.to_owned());
         }
-        let (mut word, mut characters) = (String::new(), self.rest.chars());
+        let mut word = String::new();
+        let mut characters = self.rest.chars();
         loop {
             match characters.next() {
                 Some('"') => break,
@@ -222,7 +223,8 @@ mod tests {
 
     #[test]
     fn malformed_and_oversized_selectors_are_rejected() {
-        let (many, long) = (vec!["a"; MAX_LABELS + 1].join(","), "a".repeat(MAX_SELECTOR_BYTES + 1));
+        let many = vec!["a"; MAX_LABELS + 1].join(",");
+        let long = "a".repeat(MAX_SELECTOR_BYTES + 1);
         for text in [
             "", "a=1,", ",a", "=1", "!a=1", "a in b", "a in (b", "a>1", "a b", "a=\"b", "a=b=c", &many, &long,
         ] {

@@ -79,7 +79,9 @@ pub fn parse(text: &str) -> Result<SshPublicKey, KeyError> {
         (Some(_), Some(_)) => return Err(KeyError::Several),
         _ => return Err(KeyError::Malformed),
     }
-    let (algorithm, data, comment) = (words[0], words[1], words[2..].join(" "));
+    let algorithm = words[0];
+    let data = words[1];
+    let comment = words[2..].join(" ");
     if algorithm.contains("-cert-") {
         return Err(KeyError::Certificate);
     }

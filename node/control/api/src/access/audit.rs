@@ -81,7 +81,8 @@ impl Drop for Deferred {
 
 /// Keeps the current call for `work`, which another task will run.
 pub(crate) fn in_current_call<T>(work: impl Future<Output = T>) -> impl Future<Output = T> {
-    let (audit, work) = (CURRENT.try_with(Arc::clone), Box::pin(work));
+    let audit = CURRENT.try_with(Arc::clone);
+    let work = Box::pin(work);
     async move {
         match audit {
             Ok(audit) => audit.scope(work).await,
@@ -108,7 +109,8 @@ pub(super) struct Audit {
 impl Audit {
     pub(super) fn new(path: &'static str, headers: &HeaderMap, remote: Option<SocketAddr>) -> Self {
         let header = |key: &str| headers.get(key)?.to_str().ok();
-        let (method, interface) = (path.rsplit('/').next().unwrap_or(path), header(INTERFACE_KEY));
+        let method = path.rsplit('/').next().unwrap_or(path);
+        let interface = header(INTERFACE_KEY);
         Self {
             caller: Caller::Anonymous,
             issuer: None,

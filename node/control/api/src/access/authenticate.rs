@@ -73,7 +73,8 @@ fn certified(
             "the client certificate has no Sandkeeper identity (a URI such as spiffe://CLUSTER/admin/NAME)",
         )
     })?;
-    let (path, enrolled) = (identity.path(), Timestamp(certificate.enrolled_nanos()));
+    let path = identity.path();
+    let enrolled = Timestamp(certificate.enrolled_nanos());
     if state.is_revoked(&path, enrolled) {
         return Err(unauthenticated(&format!("the certificate of {path} was revoked")));
     }
@@ -109,7 +110,8 @@ fn acting(mut principal: Principal, presented: &Presented) -> Result<Caller, Rej
         if principal.role != Role::Gateway {
             return Err(not_a_gateway());
         }
-        (principal.role, principal.namespace) = (Role::User, Some(namespace.clone()));
+        principal.role = Role::User;
+        principal.namespace = Some(namespace.clone());
         if let Some(limit) = presented.acting_grants {
             principal.grants = principal.grants.limited_to(limit);
         }

@@ -74,7 +74,8 @@ where
     fn call(&mut self, request: Request<Body>) -> Self::Future {
         // The clone has not been polled for readiness, so it stays here.
         let unready = self.inner.clone();
-        let (mut inner, layer) = (std::mem::replace(&mut self.inner, unready), self.layer.clone());
+        let mut inner = std::mem::replace(&mut self.inner, unready);
+        let layer = self.layer.clone();
         Box::pin(async move {
             let (mut parts, body) = request.into_parts();
             let connection = parts.extensions.get::<ConnectionInfo>();
@@ -141,7 +142,8 @@ impl OpenCall {
             let mut presented = Presented::read(headers, connection).map_err(Denial::Rejected)?;
             presented.continued_by.take_if(|_| !may_be_continued(path));
             let caller = layer.gate.admit(&presented, rule).await?;
-            (audit.caller, audit.issuer) = (caller.clone(), layer.gate.issuer(&presented));
+            audit.caller = caller.clone();
+            audit.issuer = layer.gate.issuer(&presented);
             rule.check(&caller, path).map_err(Denial::Rejected)?;
             Ok((presented, caller))
         };

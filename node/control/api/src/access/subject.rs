@@ -73,14 +73,16 @@ impl Subject {
 
     /// Sets the resume of a task. The node that started it may have died before it wrote its line.
     pub(crate) fn resume(&mut self, sandbox_id: &str) {
-        (self.action, self.id) = (Some("task.resume"), sandbox_id.parse().ok());
+        self.action = Some("task.resume");
+        self.id = sandbox_id.parse().ok();
     }
 
     /// Sets a task, and the sandbox as the request names it.
     pub(crate) fn task(&mut self, sandbox: Option<&v1::SandboxRef>, task: &Task) {
         if let Some(sandbox) = sandbox {
             self.namespace(&sandbox.namespace);
-            (self.name, self.id) = (sandbox.name.parse().ok(), sandbox.sandbox_id.parse().ok());
+            self.name = sandbox.name.parse().ok();
+            self.id = sandbox.sandbox_id.parse().ok();
         }
         self.action = Some(match task {
             Task::Command(command) => self.command("exec", Some(command)),

@@ -22,7 +22,8 @@ const UNDECIDED_MILLIS: u32 = 1_000;
 impl AgentGate {
     /// Registers the session, or returns the goodbye that refuses it.
     pub(super) async fn admit(&self, session: &Arc<Session>) -> Result<(), v1::ServerMessage> {
-        let (alive, deadline) = (self.lost_after / 2, Instant::now() + PING_TIMEOUT);
+        let alive = self.lost_after / 2;
+        let deadline = Instant::now() + PING_TIMEOUT;
         loop {
             let holder = match self.sessions.enter(Arc::clone(session), alive) {
                 Ok(()) => return Ok(()),
@@ -84,7 +85,8 @@ impl AgentGate {
 }
 
 fn undecided(holder: &Session) -> v1::ServerMessage {
-    let (agent, connected) = (&holder.spec.agent_id, &holder.connection_id);
+    let agent = &holder.spec.agent_id;
+    let connected = &holder.connection_id;
     warn!(%agent, connected, "a second process claims to be this agent; it has to wait for the leader's decision");
     let reason = format!("another process is connected as this agent (connection {})", holder.connection_id);
     farewell(&reason, UNDECIDED_MILLIS, false)

@@ -125,8 +125,8 @@ mod tests {
         test_fuzz::fuzz!("agent hello", [hello.encode_to_vec()], |bytes: &[u8]| {
             let Ok(Ok(spec)) = v1::Hello::decode(bytes).map(|hello| agent_spec(&hello)) else { return false };
             let is_valid = check_host(&spec, false, &world.state).is_ok();
-            let (actor, command) =
-                (Actor::Agent(spec.agent_id.clone()), Command::RegisterAgent(Box::new(spec)));
+            let actor = Actor::Agent(spec.agent_id.clone());
+            let command = Command::RegisterAgent(Box::new(spec));
             is_valid
                 & world.clone().ask(&sandkeeper_statemachine::Request { actor, id: None, command }).is_ok()
         });

@@ -39,14 +39,16 @@ pub(super) async fn run(session: Arc<Session>, mut inbound: Streaming<v1::AgentM
     let mut is_late = false;
     let mut members = gate.members.clone();
     members.mark_changed();
-    let (mut template_images, mut prefetched) = (gate.template_images.clone(), Vec::new());
+    let mut template_images = gate.template_images.clone();
+    let mut prefetched = Vec::new();
     template_images.mark_changed();
     let mut ticks = interval(pace::SHORTEST);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut sent_pace = pace::SHORTEST;
     let mut sent_spares = spares(gate.sessions.count());
     // Create these once, because each wait registers in a list that all sessions share.
-    let (mut stopped, mut ended) = (pin!(gate.stop.cancelled()), pin!(session.ended.cancelled()));
+    let mut stopped = pin!(gate.stop.cancelled());
+    let mut ended = pin!(session.ended.cancelled());
     let farewell = loop {
         if leading.leads.has_changed().is_err() {
             break None;
@@ -145,7 +147,8 @@ pub(super) async fn run(session: Arc<Session>, mut inbound: Streaming<v1::AgentM
 
 /// The goodbye for an agent whose registration was rejected.
 fn rejection(reason: &str, session: &Session, gate: &AgentGate) -> v1::ServerMessage {
-    let (id, own) = (&session.spec.agent_id, session.spec.incarnation);
+    let id = &session.spec.agent_id;
+    let own = session.spec.incarnation;
     match gate.replica.look(|view| view.state.agent(id).map(|agent| agent.spec.incarnation)) {
         Some(registered) if registered.ledger == own.ledger && registered.start > own.start => {
             older_ledger(reason, registered.start)

@@ -106,7 +106,8 @@ impl Limits {
             bounds::trust(request.extensions());
             return Ok(None);
         };
-        let (claim, limit) = (Claim::namespace(namespace.map_or("", Label::as_str)), rpcs::limit(path));
+        let claim = Claim::namespace(namespace.map_or("", Label::as_str));
+        let limit = rpcs::limit(path);
         let trusted = bounds::trust_within(request.extensions(), || self.0.connections.take(&claim));
         if let Some(namespace) = namespace {
             bounds::charge_to(request.extensions(), namespace);

@@ -57,7 +57,8 @@ impl Call {
         let timeout = timeout.min(MAX_DEADLINE);
         let deadline = Instant::now() + timeout.saturating_sub(MARGIN.min(timeout / 10));
         let mark = request.metadata().get(FORWARDED_KEY);
-        let (forwarded, forwarded_for_user) = (mark.is_some(), mark.is_some_and(|mark| mark != FOR_OPERATOR));
+        let forwarded = mark.is_some();
+        let forwarded_for_user = mark.is_some_and(|mark| mark != FOR_OPERATOR);
         let actor = if let Caller::Client(principal) = Caller::of(request) {
             Actor::Principal(principal)
         } else {

@@ -109,7 +109,8 @@ impl JobService for Api {
         fields.require(wire.limit <= MAX_LISTED, "limit", format!("must be at most {MAX_LISTED}"));
         fields.done().map_err(rejected)?;
         let read = self.read(wire.read, call.deadline).await?;
-        let (header, state) = (Some(self.header(&read)), read.state);
+        let header = Some(self.header(&read));
+        let state = read.state;
         let list = try_blocking(move || {
             let limit = if wire.limit == 0 { DEFAULT_LISTED } else { wire.limit };
             let namespace = namespace.as_ref();
@@ -142,7 +143,8 @@ impl JobService for Api {
         &self,
         request: Request<v1::ListJobCallbacksRequest>,
     ) -> Answer<v1::ListJobCallbacksResponse> {
-        let (call, mut fields) = (Call::of(&request, DEFAULT_DEADLINE)?, Fields::default());
+        let call = Call::of(&request, DEFAULT_DEADLINE)?;
+        let mut fields = Fields::default();
         let after: Option<SandboxId> = fields.optional("page_token", &request.get_ref().page_token);
         fields.done().map_err(rejected)?;
         let read = self.read(None, call.deadline).await?;
@@ -166,8 +168,10 @@ impl JobService for Api {
         &self,
         request: Request<v1::ClaimJobCallbackRequest>,
     ) -> Answer<v1::ClaimJobCallbackResponse> {
-        let (call, wire) = (Call::of(&request, DEFAULT_DEADLINE)?, request.into_inner());
-        let (id, holder) = (convert::job_id(&wire.job_id).map_err(rejected)?, wire.holder);
+        let call = Call::of(&request, DEFAULT_DEADLINE)?;
+        let wire = request.into_inner();
+        let id = convert::job_id(&wire.job_id).map_err(rejected)?;
+        let holder = wire.holder;
         let read = self.change_callback(call, JobCommand::ClaimCallback { id: id.clone(), holder }).await?;
         let claim = read.state.job(&id).and_then(|job| job.due_callback()?.claim);
         let claimed = claim.is_some_and(|(current, _)| current == holder);

@@ -30,8 +30,10 @@ impl NamespaceService for Api {
         &self,
         request: Request<v1::ListNamespacesRequest>,
     ) -> Answer<v1::ListNamespacesResponse> {
-        let (call, wire) = (Call::of(&request, DEFAULT_DEADLINE)?, request.into_inner());
-        let (read, scope) = (self.read(wire.read, call.deadline).await?, call.scope());
+        let call = Call::of(&request, DEFAULT_DEADLINE)?;
+        let wire = request.into_inner();
+        let read = self.read(wire.read, call.deadline).await?;
+        let scope = call.scope();
         let (namespaces, next_page_token) =
             read.scan(move |state| convert::list(state, scope.namespace(), &wire.page_token)).await?;
         Ok(Response::new(v1::ListNamespacesResponse {
@@ -42,7 +44,8 @@ impl NamespaceService for Api {
     }
 
     async fn get_usage(&self, request: Request<v1::GetUsageRequest>) -> Answer<v1::GetUsageResponse> {
-        let ((call, wire), now) = (Call::confined(request, DEFAULT_DEADLINE)?, wall());
+        let (call, wire) = Call::confined(request, DEFAULT_DEADLINE)?;
+        let now = wall();
         let read = self.read(wire.read, call.deadline).await?;
         if read.state.cluster_version() < TEAMS_SINCE {
             let why = format!(

@@ -146,8 +146,8 @@ impl Api {
         task: Task,
         claim: &Claim,
     ) -> Result<v1::TaskResult, Status> {
-        let (kind, dial_by) =
-            (open_tunnel::Kind::Exec(v1::ExecTask::from(task)), Instant::now() + DEFAULT_DEADLINE);
+        let kind = open_tunnel::Kind::Exec(v1::ExecTask::from(task));
+        let dial_by = Instant::now() + DEFAULT_DEADLINE;
         let opened = self.parts().sessions.open_tunnel(agent, id.to_string(), kind, claim, dial_by).await;
         let mut tunnel = opened.map_err(|why| Status::unavailable(format!("{why:?}")))?;
         loop {

@@ -101,8 +101,10 @@ impl TemplateService for Api {
         &self,
         request: Request<v1::GetTemplateRequest>,
     ) -> Answer<v1::GetTemplateResponse> {
-        let (call, mut wire) = (Call::of(&request, DEFAULT_DEADLINE)?, request.into_inner());
-        let (confined, name) = (wire.confine(&call.scope()), convert::only_template_ref(wire.r#ref.as_ref()));
+        let call = Call::of(&request, DEFAULT_DEADLINE)?;
+        let mut wire = request.into_inner();
+        let confined = wire.confine(&call.scope());
+        let name = convert::only_template_ref(wire.r#ref.as_ref());
         let read = self.read(wire.read, call.deadline).await?;
         let found = name.and_then(|name| read.state.template(&name).ok_or(Rejection::TemplateNotFound(name)));
         if !found.as_ref().is_ok_and(|found| found.shared.is_some()) {

@@ -152,8 +152,10 @@ impl AccessService for Api {
         &self,
         request: Request<v1::FindUrlSignerRequest>,
     ) -> Answer<v1::FindUrlSignerResponse> {
-        let (call, secrets) = (Call::of(&request, DEFAULT_DEADLINE)?, self.parts().secrets.clone());
-        let (read, url) = (self.read(None, call.deadline).await?, request.into_inner());
+        let call = Call::of(&request, DEFAULT_DEADLINE)?;
+        let secrets = self.parts().secrets.clone();
+        let read = self.read(None, call.deadline).await?;
+        let url = request.into_inner();
         let found = read.scan(move |state| Ok(signers::find(state, &secrets, &call.actor, &url))).await?;
         Ok(Response::new(v1::FindUrlSignerResponse {
             header: Some(self.header(&read)),
@@ -165,7 +167,8 @@ impl AccessService for Api {
         &self,
         request: Request<v1::RevokeTokenRequest>,
     ) -> Answer<v1::RevokeTokenResponse> {
-        let (call, mut fields) = (Call::of(&request, DEFAULT_DEADLINE)?, Fields::default());
+        let call = Call::of(&request, DEFAULT_DEADLINE)?;
+        let mut fields = Fields::default();
         let wire = request.get_ref();
         let name = access::token_name(&wire.name).map_err(rejected)?;
         let id = self.parts().retention.caller_id(&mut fields, &wire.request_id);
@@ -198,7 +201,8 @@ impl AccessService for Api {
         let revocations = read.state.revocations();
         let revocations = revocations
             .map(|(identity, time)| v1::Revocation { identity: identity.to_owned(), revoke_time: time.0 });
-        let (header, revocations) = (Some(self.header(&read)), revocations.collect());
+        let header = Some(self.header(&read));
+        let revocations = revocations.collect();
         Ok(Response::new(v1::ListRevocationsResponse { header, revocations }))
     }
 
@@ -206,7 +210,8 @@ impl AccessService for Api {
         &self,
         request: Request<v1::SecureClusterRequest>,
     ) -> Answer<v1::SecureClusterResponse> {
-        let (call, mut fields) = (Call::of(&request, DEFAULT_DEADLINE)?, Fields::default());
+        let call = Call::of(&request, DEFAULT_DEADLINE)?;
+        let mut fields = Fields::default();
         let keep =
             request.get_ref().keep_tokens.iter().map(|name| fields.label("keep_tokens", name)).collect();
         fields.done().map_err(rejected)?;
@@ -231,7 +236,8 @@ impl AccessService for Api {
     }
 
     async fn get_quota(&self, request: Request<v1::GetQuotaRequest>) -> Answer<v1::GetQuotaResponse> {
-        let (call, mut fields) = (Call::of(&request, DEFAULT_DEADLINE)?, Fields::default());
+        let call = Call::of(&request, DEFAULT_DEADLINE)?;
+        let mut fields = Fields::default();
         let mut wire = request.into_inner();
         call.scope().claim(&mut wire.namespace)?;
         let namespace: Option<Label> = fields.optional("namespace", &wire.namespace);
@@ -290,7 +296,8 @@ fn describe<T>(request: &Request<T>, state: &State) -> v1::WhoAmIResponse {
         let token = state.reauthenticate(proof, state.now(wall())).ok();
         // The same field may have the expiry of a certificate, so it is not marked as a cluster time.
         let expires = token.and_then(|token| token.expires).map(|time| state.timeline().real_time(time));
-        (response.credential, response.expire_time) = ("token".to_owned(), expires.map_or(0, |time| time.0));
+        response.credential = "token".to_owned();
+        response.expire_time = expires.map_or(0, |time| time.0);
         // An older node would ignore the id in a gateway's call.
         if state.cluster_version() >= DERIVED_ACCESS_SINCE {
             response.token_id = token.map_or_else(|| proof.token_id(), Token::id).to_string();

@@ -46,7 +46,8 @@ impl Api {
                  client.env that `sandkeeper tls init` wrote",
             ));
         }
-        let (dialer, members) = (Dialer::member(credentials.clone()), raft.status().members);
+        let dialer = Dialer::member(credentials.clone());
+        let members = raft.status().members;
         let statuses = join_all(members.iter().map(|member| status_over_tls(&dialer, &member.member))).await;
         let mut agents = Vec::new();
         for (member, status) in members.iter().zip(statuses) {

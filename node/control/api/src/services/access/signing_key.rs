@@ -21,7 +21,8 @@ impl Api {
         if offered.len() != KEY_BYTES {
             return Err(rejected(invalid("key", format!("must have {KEY_BYTES} bytes"))));
         }
-        let (secrets, failed) = (&self.parts().secrets, |why| rejected(Rejection::FailedPrecondition(why)));
+        let secrets = &self.parts().secrets;
+        let failed = |why| rejected(Rejection::FailedPrecondition(why));
         let Some(Credential::Token(proof)) = call.actor.principal().map(|caller| &caller.credential) else {
             return Err(failed("a signing key is kept with a token, and the call has none".to_owned()));
         };

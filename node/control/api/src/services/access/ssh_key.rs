@@ -45,7 +45,8 @@ fn resolve(read: &Read, digest: &Digest) -> Result<v1::SshKey, Status> {
 impl SshKeyService for Api {
     async fn add_ssh_key(&self, request: Request<v1::AddSshKeyRequest>) -> Answer<v1::AddSshKeyResponse> {
         let certificate_expires = certificate_expiry(&request).map(Timestamp);
-        let ((call, wire), mut fields) = (Call::confined(request, DEFAULT_DEADLINE)?, Fields::default());
+        let (call, wire) = Call::confined(request, DEFAULT_DEADLINE)?;
+        let mut fields = Fields::default();
         let namespace = fields.label_or_default("namespace", &wire.namespace);
         let boxes_of = fields.optional("boxes_of", &wire.boxes_of);
         let key = fields.done().and_then(|()| convert::public_key(&wire.public_key));
@@ -84,7 +85,8 @@ impl SshKeyService for Api {
         &self,
         request: Request<v1::RemoveSshKeyRequest>,
     ) -> Answer<v1::RemoveSshKeyResponse> {
-        let ((call, wire), mut fields) = (Call::confined(request, DEFAULT_DEADLINE)?, Fields::default());
+        let (call, wire) = Call::confined(request, DEFAULT_DEADLINE)?;
+        let mut fields = Fields::default();
         let namespace = fields.optional("namespace", &wire.namespace);
         let id = fields.parsed("id", &wire.id).unwrap_or_default();
         let request_id = self.parts().retention.caller_id(&mut fields, &wire.request_id);
@@ -98,7 +100,8 @@ impl SshKeyService for Api {
         &self,
         request: Request<v1::ResolveSshKeyRequest>,
     ) -> Answer<v1::ResolveSshKeyResponse> {
-        let (call, wire) = (Call::of(&request, DEFAULT_DEADLINE)?, request.get_ref());
+        let call = Call::of(&request, DEFAULT_DEADLINE)?;
+        let wire = request.get_ref();
         let key = convert::public_key(&wire.public_key).map_err(rejected)?;
         let read = self.read(wire.read, call.deadline).await?;
         let key = Some(resolve(&read, &key.digest)?);
@@ -109,7 +112,8 @@ impl SshKeyService for Api {
         &self,
         request: Request<v1::SignUpSshKeyRequest>,
     ) -> Answer<v1::SignUpSshKeyResponse> {
-        let (call, wire) = (Call::of(&request, DEFAULT_DEADLINE)?, request.get_ref());
+        let call = Call::of(&request, DEFAULT_DEADLINE)?;
+        let wire = request.get_ref();
         let key = convert::public_key(&wire.public_key).map_err(rejected)?;
         let digest = key.digest;
         let read =
@@ -122,7 +126,8 @@ impl SshKeyService for Api {
         &self,
         request: Request<v1::GetSshHostKeyRequest>,
     ) -> Answer<v1::GetSshHostKeyResponse> {
-        let (call, secrets) = (Call::of(&request, DEFAULT_DEADLINE)?, &self.parts().secrets);
+        let call = Call::of(&request, DEFAULT_DEADLINE)?;
+        let secrets = &self.parts().secrets;
         let mut read = self.read(None, call.deadline).await?;
         let replaces = read.state.ssh_host_key().cloned();
         let new = match &replaces {

@@ -66,7 +66,8 @@ impl BlobService for Api {
         &self,
         request: Request<Streaming<v1::UploadBlobRequest>>,
     ) -> Answer<v1::UploadBlobResponse> {
-        let (caller, call) = (Caller::of(&request), Call::of(&request, DEFAULT_DEADLINE)?);
+        let caller = Caller::of(&request);
+        let call = Call::of(&request, DEFAULT_DEADLINE)?;
         let mut inbound = request.into_inner();
         let first = self.first_message(&mut inbound).await?.unwrap_or_default();
         let mut start =
@@ -113,7 +114,8 @@ impl BlobService for Api {
         }
         let parts = self.download(&state, (owner, blob), wire.offset).await?;
         // A response is not polled while its client does not read, so a task enforces the idle timeout.
-        let ((sender, messages), api) = (mpsc::channel(16), self.clone());
+        let (sender, messages) = mpsc::channel(16);
+        let api = self.clone();
         let task = AbortOnDropHandle::new(self.inner.tasks.spawn(async move {
             let _permit = permit;
             api.unless_stopped(send_all(parts, sender)).await?

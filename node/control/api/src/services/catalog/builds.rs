@@ -48,7 +48,8 @@ impl BuildService for Api {
         let id = new.id;
         audit::note(|subject| subject.object(&namespace, id));
         if let Some(secrets) = wire.secrets.take().filter(|secrets| secrets.encoded_len() > 0) {
-            let (keys, text) = (self.secret_keys()?, BASE64_STANDARD.encode(secrets.encode_to_vec()));
+            let keys = self.secret_keys()?;
+            let text = BASE64_STANDARD.encode(secrets.encode_to_vec());
             new.input.secrets = Some(keys.seal(namespace.as_str(), &id.to_string(), BUILD_SECRETS, &text));
         }
         if let Some(spec) = &mut wire.template_spec {
@@ -92,7 +93,8 @@ impl BuildService for Api {
         let (namespace, id) = convert::build_ref(wire.r#ref).map_err(rejected)?;
         let mut read = self.read(None, call.deadline).await?;
         let mut build = find(&read.state, &namespace, id)?;
-        let (mut entries, mut end) = (Vec::new(), false);
+        let mut entries = Vec::new();
+        let mut end = false;
         if build.input().is_some() {
             let wait = LOG_WAIT.min(call.deadline.saturating_duration_since(Instant::now()) / 3);
             // Holding a state forces copy-on-write.
@@ -147,7 +149,8 @@ impl Api {
     /// Stores the log that an unfinished build has so far.
     async fn save_live_log(&self, call: &Call, namespace: &Label, id: Uuid) -> Option<BlobDigest> {
         let build = find(&self.read(None, call.deadline).await.ok()?.state, namespace, id).ok()?;
-        let (mut log, mut bytes) = (v1::BuildLog::default(), 0);
+        let mut log = v1::BuildLog::default();
+        let mut bytes = 0;
         loop {
             let page = self.live_log(call, &build, log.entries.len() as u64, LOG_WAIT, false).await;
             let page = v1::BuildLog { entries: page };
@@ -175,7 +178,9 @@ impl Api {
         wait: Duration,
         waits: bool,
     ) -> Vec<v1::BuildLogEntry> {
-        let (replica, id, until) = (self.parts().raft.replica(), &build.sandbox, Instant::now() + wait);
+        let replica = self.parts().raft.replica();
+        let id = &build.sandbox;
+        let until = Instant::now() + wait;
         let phase = |view: &View| {
             view.state.build_in(id).and(view.state.sandbox(id)).map(|sandbox| sandbox.status.phase)
         };
@@ -221,8 +226,9 @@ impl Api {
         let page = try_blocking(move || {
             let log =
                 v1::BuildLog::decode(&encoded[..]).map_err(|_| fault("the build's log cannot be decoded"))?;
-            let (mut rest, mut page, mut bytes) =
-                (log.entries.into_iter().skip(offset as usize), Vec::new(), 0);
+            let mut rest = log.entries.into_iter().skip(offset as usize);
+            let mut page = Vec::new();
+            let mut bytes = 0;
             while bytes < LOG_PAGE_BYTES
                 && let Some(entry) = rest.next()
             {

@@ -27,9 +27,13 @@ impl Api {
         offset: u64,
     ) -> Result<BoxStream<'static, Result<Bytes, Status>>, Status> {
         const PART: u64 = BLOB_PART_BYTES as u64;
-        let (api, store, owner) = (self.clone(), self.blob_store(state).await?, owner.clone());
+        let api = self.clone();
+        let store = self.blob_store(state).await?;
+        let owner = owner.clone();
         let read = move |part| {
-            let (api, store, owner) = (api.clone(), store.clone(), owner.clone());
+            let api = api.clone();
+            let store = store.clone();
+            let owner = owner.clone();
             async move {
                 let bytes = api.read_part(&store, &owner, blob, part).await?;
                 Ok(bytes.slice(bytes.len().min(offset.saturating_sub(part * PART) as usize)..))

@@ -111,7 +111,8 @@ impl ImageService for Api {
             let read = self.read(None, call.deadline).await?;
             let (items_left, bytes_left) = read.state.catalog_size(&namespace);
             if items_left >= std::mem::replace(&mut items, items_left) || Instant::now() >= call.deadline {
-                let (header, freed_bytes) = (Some(self.header(&read)), bytes.saturating_sub(bytes_left));
+                let header = Some(self.header(&read));
+                let freed_bytes = bytes.saturating_sub(bytes_left);
                 return Ok(Response::new(v1::PruneImagesResponse { header, freed_bytes }));
             }
         }

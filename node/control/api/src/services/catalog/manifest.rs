@@ -107,8 +107,12 @@ impl Api {
                 size => Ok(size.map(|_| digest).ok_or(digest)),
             }
         };
-        let (mut blobs, mut documents, mut next) = (BTreeSet::new(), vec![digest], 0);
-        let (mut media_type, mut missing, mut is_runnable) = (None, None, false);
+        let mut blobs = BTreeSet::new();
+        let mut documents = vec![digest];
+        let mut next = 0;
+        let mut media_type = None;
+        let mut missing = None;
+        let mut is_runnable = false;
         while let Some(&digest) = documents.get(next) {
             next += 1;
             let bytes = self.read_blob(state, namespace, digest, MAX_DOCUMENT_BYTES).await?;

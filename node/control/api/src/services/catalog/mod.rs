@@ -98,7 +98,8 @@ async fn take_turn(pool: &Pool, namespace: &Label) -> Result<Permit, Status> {
 
 /// Waits for `count` units of the share with this name.
 pub(super) async fn take_turns(pool: &Pool, share: &str, count: usize) -> Result<Permit, Status> {
-    let (claim, deadline) = (Claim::namespace(share), Instant::now() + START_TIMEOUT);
+    let claim = Claim::namespace(share);
+    let deadline = Instant::now() + START_TIMEOUT;
     loop {
         match pool.take_many(&claim, count) {
             Ok(permit) => return Ok(permit),

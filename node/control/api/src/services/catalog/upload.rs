@@ -79,7 +79,9 @@ impl Upload {
         };
         let mut writer = Writer::new(self.api.blob_store(&state).await?, blob).await?;
         drop(state);
-        let (mut size, mut reserved, mut renewed) = (0, self.new.size.unwrap_or(0), Instant::now());
+        let mut size = 0;
+        let mut reserved = self.new.size.unwrap_or(0);
+        let mut renewed = Instant::now();
         let stalled = |_| Status::deadline_exceeded(format!("the upload sent no data for {IDLE_TIMEOUT:?}"));
         while let Some(data) = timeout(IDLE_TIMEOUT, content.try_next()).await.map_err(stalled)?? {
             size += data.len() as u64;
@@ -87,7 +89,8 @@ impl Upload {
                 return Err(mismatch(format!("the blob is larger than its stated size of {stated} bytes")));
             }
             if size >= reserved + QUOTA_STEP || renewed.elapsed() >= RENEWAL {
-                (reserved, renewed) = (reserved.max(size), Instant::now());
+                reserved = reserved.max(size);
+                renewed = Instant::now();
                 self.reserve(reserved, true).await?;
             }
             writer.write(&data).await?;
@@ -140,16 +143,20 @@ impl Writer {
 
     async fn start_write(&mut self) -> Result<(), Status> {
         let next = self.store.new_blob_part().await.map_err(store_unavailable)?;
-        let (part, mut hash) = (std::mem::replace(&mut self.part, next), self.hash.clone());
+        let part = std::mem::replace(&mut self.part, next);
+        let mut hash = self.hash.clone();
         let hashed = spawn_blocking(move || {
             hash.update(part.as_ref());
             (part, hash)
         });
         let (part, hash) = hashed.await.map_err(|_| shutting_down())?;
         self.wait_for_writes(CONCURRENT_PARTS - 1).await?;
-        let (store, blob, number) = (self.store.clone(), self.blob, self.number);
+        let store = self.store.clone();
+        let blob = self.blob;
+        let number = self.number;
         self.writes.spawn(async move { store.write_blob_part(blob, number, part).await });
-        (self.hash, self.number) = (hash, number + 1);
+        self.hash = hash;
+        self.number = number + 1;
         Ok(())
     }
 

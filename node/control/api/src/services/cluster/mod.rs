@@ -124,7 +124,8 @@ impl Api {
             let digests = if member.node_id == status.node_id {
                 raft.own_digests(revision, deadline).await
             } else {
-                let (id, address) = (member.node_id, &member.member.peer_address);
+                let id = member.node_id;
+                let address = &member.member.peer_address;
                 // Revision 0 asks for the current digests, so even a member that lags behind responds at once.
                 let alive = raft.digests_of(id, address, 0, Instant::now() + RESPONSE_TIMEOUT);
                 tokio::select! {

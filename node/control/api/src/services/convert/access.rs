@@ -42,7 +42,8 @@ pub(crate) fn grants(grants: Grants) -> Vec<i32> {
 
 /// A token as it is at `now`.
 pub(crate) fn token(state: &State, token: &Token, now: Timestamp) -> v1::Token {
-    let (spec, join) = (&token.spec, token.spec.join.as_ref());
+    let spec = &token.spec;
+    let join = token.spec.join.as_ref();
     v1::Token {
         name: spec.name.to_string(),
         role: role(spec.role).into(),
@@ -92,7 +93,8 @@ pub(crate) fn new_token(wire: &v1::CreateTokenRequest) -> Result<NewToken, Rejec
         id: (!wire.join_id.is_empty()).then(|| wire.join_id.as_str().into()),
     });
     let prefix = if is_join_token { JOIN_TOKEN_PREFIX } else { TOKEN_PREFIX };
-    let (secret, ttl) = (secret(&mut fields, prefix, &wire.name, &wire.entropy), wire.ttl.map(signed_nanos));
+    let secret = secret(&mut fields, prefix, &wire.name, &wire.entropy);
+    let ttl = wire.ttl.map(signed_nanos);
     let namespace = fields.optional("namespace", &wire.namespace);
     fields.done()?;
     let spec = TokenSpec { name, hash: TokenProof::of(&secret).hash(), role, namespace, grants, join };
@@ -101,7 +103,8 @@ pub(crate) fn new_token(wire: &v1::CreateTokenRequest) -> Result<NewToken, Rejec
 }
 
 pub(crate) fn rotated_token(wire: &v1::RotateTokenRequest) -> Result<NewToken, Rejection> {
-    let (name, mut fields) = (token_name(&wire.name)?, Fields::default());
+    let name = token_name(&wire.name)?;
+    let mut fields = Fields::default();
     let secret = secret(&mut fields, TOKEN_PREFIX, &wire.name, &wire.entropy);
     let command = AccessCommand::RotateToken {
         name,

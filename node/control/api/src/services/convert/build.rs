@@ -23,7 +23,8 @@ const NO_IMAGE: &str = "scratch";
 const ULIMITS: [&str; 8] = ["core", "cpu", "data", "fsize", "memlock", "nofile", "nproc", "stack"];
 
 pub(crate) fn build_ref(wire: Option<v1::BuildRef>) -> Result<(Label, Uuid), Rejection> {
-    let (mut fields, wire) = (Fields::default(), wire.unwrap_or_default());
+    let mut fields = Fields::default();
+    let wire = wire.unwrap_or_default();
     let namespace = fields.label_or_default("ref.namespace", &wire.namespace);
     let id = wire.build_id.parse();
     fields.require(id.is_ok(), "ref.build_id", "must be a UUID");
@@ -36,9 +37,11 @@ pub(crate) fn start(wire: &v1::StartBuildRequest) -> Result<(Label, Box<NewBuild
     if wanted.build_id.is_empty() {
         wanted.build_id = Uuid::new_v4().to_string();
     }
-    let ((namespace, id), mut fields) = (build_ref(Some(wanted))?, Fields::default());
+    let (namespace, id) = build_ref(Some(wanted))?;
+    let mut fields = Fields::default();
     fields.size(wire);
-    let (empty, labels) = (v1::BuildRecipe::default(), Labels::from(wire.labels.clone()));
+    let empty = v1::BuildRecipe::default();
+    let labels = Labels::from(wire.labels.clone());
     let recipe = wire.recipe.as_ref().unwrap_or(&empty);
     fields.require(!recipe.dockerfile.is_empty(), "recipe.dockerfile", "must be set");
     for (field, unit, found, most) in [
@@ -186,7 +189,8 @@ fn sandbox(fields: &mut Fields, mut wire: v1::CreateSandboxRequest, id: Uuid) ->
 
 pub(crate) fn failure(wire: v1::BuildFailure) -> BuildFailure {
     let mut failure = BuildFailure::new(wire.message);
-    (failure.line, failure.exit_code) = (wire.line, wire.exit_code);
+    failure.line = wire.line;
+    failure.exit_code = wire.exit_code;
     failure
 }
 

@@ -297,10 +297,8 @@ pub(crate) fn event(revision: Revision, time: Timestamp, event: &Event) -> v1::E
             }
             EventKind::SandboxRunning { endpoints, .. } => wire.endpoints.clone_from(endpoints),
             EventKind::SandboxQueued { .. } => {
-                (wire.changed, wire.sandbox) = (
-                    vec!["reason".to_owned()],
-                    Some(v1::Sandbox { reason: header.reason.clone(), ..Default::default() }),
-                );
+                wire.changed = vec!["reason".to_owned()];
+                wire.sandbox = Some(v1::Sandbox { reason: header.reason.clone(), ..Default::default() });
             }
             EventKind::SandboxFilesKept(image) => {
                 wire.changed = vec!["has_kept_files".to_owned()];

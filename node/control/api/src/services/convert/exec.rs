@@ -273,7 +273,8 @@ mod tests {
                 ..Default::default()
             })
         };
-        let (shell, sftp) = (v1::SessionKind::Shell.into(), v1::SessionKind::Sftp.into());
+        let shell = v1::SessionKind::Shell.into();
+        let sftp = v1::SessionKind::Sftp.into();
         assert!(exec_task(Some(v1::ExecTask::from(session(shell, 0)))).is_ok());
         assert_eq!(refused(session(shell, 2)), ["start.task.command.command"]);
         assert_eq!(refused(session(sftp, 1)), ["start.task.command.command", "start.task.command.stdin"]);

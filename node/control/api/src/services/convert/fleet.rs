@@ -47,7 +47,8 @@ pub(crate) fn drain(
     retention: &Retention,
 ) -> Result<Request, Rejection> {
     let mut fields = Fields::default();
-    let (bytes, terminate) = (wire.reason.len(), wire.terminate);
+    let bytes = wire.reason.len();
+    let terminate = wire.terminate;
     fields.require(
         bytes <= MAX_TEXT_BYTES,
         "reason",
@@ -187,7 +188,8 @@ fn drain_of(drain: &Drain) -> v1::Drain {
 }
 
 fn agent(agent: &Agent, disk: DiskCapacity, session: Option<&Session>, recovery_paused: bool) -> v1::Agent {
-    let (spec, capabilities) = (&agent.spec, agent.spec.effective_capabilities());
+    let spec = &agent.spec;
+    let capabilities = agent.spec.effective_capabilities();
     let status = match agent.status {
         AgentStatus::Ready => v1::AgentStatus::Ready,
         AgentStatus::Lost => v1::AgentStatus::Lost,
@@ -241,7 +243,8 @@ fn agent(agent: &Agent, disk: DiskCapacity, session: Option<&Session>, recovery_
 
 /// Encodes the total capacity of all agents, without the header and the agent list.
 pub fn fleet(state: &State) -> v1::GetCapacityResponse {
-    let (fleet, disk) = (state.capacity(), state.disk_capacity());
+    let fleet = state.capacity();
+    let disk = state.disk_capacity();
     v1::GetCapacityResponse {
         total: Some(capacity(fleet.total, disk.total)),
         allocated: Some(capacity(fleet.allocated, disk.allocated)),

@@ -66,8 +66,8 @@ pub(crate) fn kept_blobs(wire: &v1::KeepBlobsRequest) -> Result<(Label, Vec<Smol
 /// The namespace of a prune, and its age limit in nanoseconds.
 pub(crate) fn prune(wire: &v1::PruneImagesRequest) -> Result<(Label, i64), Rejection> {
     let mut fields = Fields::default();
-    let (namespace, age) =
-        (fields.label_or_default("namespace", &wire.namespace), nanos_or(wire.older_than, PRUNE_MARGIN));
+    let namespace = fields.label_or_default("namespace", &wire.namespace);
+    let age = nanos_or(wire.older_than, PRUNE_MARGIN);
     fields.require(age >= 0, "older_than", "must not be negative");
     fields.done().map(|()| (namespace, age))
 }

@@ -73,17 +73,22 @@ fn sandbox(fields: &mut Fields, mut wire: v1::CreateSandboxRequest) -> v1::Creat
 fn input(fields: &mut Fields, mut wire: v1::JobTask) -> JobInput {
     let file = |wire: v1::JobFile| {
         let mut file = JobFile::default();
-        (file.path, file.content, file.executable) = (wire.path, Blob(wire.content.into()), wire.executable);
+        file.path = wire.path;
+        file.content = Blob(wire.content.into());
+        file.executable = wire.executable;
         file
     };
     let mut input = JobInput::default();
     job_options::fill_defaults(&mut wire);
-    (input.command, input.user) = (take(&mut wire.command), wire.user.clone());
-    (input.time_limit, input.output_limit) = (nanos_or(wire.time_limit, 0), wire.output_limit);
+    input.command = take(&mut wire.command);
+    input.user = wire.user.clone();
+    input.time_limit = nanos_or(wire.time_limit, 0);
+    input.output_limit = wire.output_limit;
     if job_options::are_needed(&wire) {
         input.options = Some(job_options::decode(fields, wire).into());
     } else {
-        (input.stdin, input.files) = (Blob(wire.stdin.into()), wire.files.into_iter().map(file).collect());
+        input.stdin = Blob(wire.stdin.into());
+        input.files = wire.files.into_iter().map(file).collect();
     }
     input
 }
@@ -155,12 +160,14 @@ pub(crate) fn result(mut wire: v1::JobResult) -> JobResult {
     let status = take(&mut wire.status);
     result.verdict =
         VERDICTS.iter().find(|pair| pair.1 as i32 == status).map_or(Verdict::Failed, |pair| pair.0);
-    (result.exit_code, result.peak_memory) = (wire.exit_code.take(), wire.peak_memory_bytes.take());
-    (result.stdout, result.stderr) =
-        (Blob(take(&mut wire.stdout).into()), Blob(take(&mut wire.stderr).into()));
-    (result.stdout_truncated, result.stderr_truncated) =
-        (take(&mut wire.stdout_truncated), take(&mut wire.stderr_truncated));
-    (result.wall_time, result.cpu_time) = (nanos(wire.wall_time.take()), nanos(wire.cpu_time.take()));
+    result.exit_code = wire.exit_code.take();
+    result.peak_memory = wire.peak_memory_bytes.take();
+    result.stdout = Blob(take(&mut wire.stdout).into());
+    result.stderr = Blob(take(&mut wire.stderr).into());
+    result.stdout_truncated = take(&mut wire.stdout_truncated);
+    result.stderr_truncated = take(&mut wire.stderr_truncated);
+    result.wall_time = nanos(wire.wall_time.take());
+    result.cpu_time = nanos(wire.cpu_time.take());
     result.error = take(&mut wire.error);
     let blobs = wire.full_result.iter().filter_map(|blob| blob.digest.parse().ok()).collect();
     result.details = (wire.encoded_len() > 0).then(|| Payload::new(wire.encode_to_vec(), blobs));

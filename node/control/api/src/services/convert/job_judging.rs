@@ -104,7 +104,8 @@ fn check_styles(fields: &mut Fields, task: &v1::JobTask) {
     for (parent, program) in [("task.checker", &task.checker), ("task.interactor", &task.interactor)] {
         let Some(program) = program else { continue };
         let style = fields.enum_value(&format!("{parent}.style"), program.style);
-        let (passes, points) = (format!("{parent}.max_passes"), format!("{parent}.max_points"));
+        let passes = format!("{parent}.max_passes");
+        let points = format!("{parent}.max_points");
         fields.require(program.max_passes <= MAX_PASSES, &passes, format!("must be at most {MAX_PASSES}"));
         fields.require(
             program.max_passes <= 1 || style == Some(CheckerStyle::Icpc),

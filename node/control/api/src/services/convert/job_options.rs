@@ -62,7 +62,8 @@ pub(super) fn are_needed(task: &v1::JobTask) -> bool {
 }
 
 pub(super) fn note(fields: &mut Fields, tag: String, attachment: Option<&v1::JobData>) -> Option<JobNote> {
-    let (mut note, mut checker) = (JobNote::default(), Checker::new(fields));
+    let mut note = JobNote::default();
+    let mut checker = Checker::new(fields);
     checker.data("attachment", attachment);
     note.tag = tag;
     note.attachment = Payload::new(attachment.map(Message::encode_to_vec).unwrap_or_default(), checker.blobs);

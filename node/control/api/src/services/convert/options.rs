@@ -15,7 +15,8 @@ const DEFAULT_RESUME_TTL: i64 = 300 * NANOS_PER_SECOND;
 /// Decodes the options of a create.
 pub(super) fn of_create(fields: &mut Fields, wire: &v1::CreateSandboxRequest) -> SandboxOptions {
     let mut options = SandboxOptions::default();
-    (options.no_init, options.allow_setuid) = (wire.no_init, wire.allow_setuid);
+    options.no_init = wire.no_init;
+    options.allow_setuid = wire.allow_setuid;
     options.no_memory_snapshot = wire.no_memory_snapshot.then_some(());
     let newer = wire.options.as_deref();
     options.change_egress(&EgressChange {

@@ -17,7 +17,8 @@ pub(crate) fn change(wire: &v1::SetQuotaRequest) -> Result<(Option<Label>, Acces
         "namespace",
         "must be empty for the default quota",
     );
-    let (limits, asked) = (wire.limits.unwrap_or_default(), wire.rules.clone().unwrap_or_default());
+    let limits = wire.limits.unwrap_or_default();
+    let asked = wire.rules.clone().unwrap_or_default();
     let mut unset = Unset { names: wire.unset.iter().map(String::as_str).collect(), conflicts: false };
     let change = QuotaChange {
         sandboxes: unset.change("sandboxes", limits.sandboxes),
@@ -85,7 +86,8 @@ impl Unset<'_> {
 
 /// The quota and the usage of a namespace. None: the default quota.
 pub(crate) fn quota(state: &State, namespace: Option<&Label>) -> v1::Quota {
-    let (own, default) = (state.own_quota(namespace), state.own_quota(None));
+    let own = state.own_quota(namespace);
+    let default = state.own_quota(None);
     let inherited = own.is_none() && default.is_some();
     let (limits, rules) = own.or(default).unwrap_or_default();
     v1::Quota {

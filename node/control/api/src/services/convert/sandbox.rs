@@ -171,7 +171,8 @@ pub(crate) fn never_seen(wanted: &SandboxRef) -> v1::Sandbox {
     match wanted {
         SandboxRef::Id { id, .. } => v1::Sandbox { sandbox_id: id.to_string(), ..gone },
         SandboxRef::Name(name) => {
-            let (namespace, name) = (name.namespace.to_string(), name.name.to_string());
+            let namespace = name.namespace.to_string();
+            let name = name.name.to_string();
             v1::Sandbox { namespace, name, ..gone }
         }
     }
@@ -223,7 +224,8 @@ pub(super) fn updated(update: &SandboxUpdate) -> (Vec<String>, v1::Sandbox) {
         changed.extend(rules.deny.as_ref().map(|_| "egress_deny".to_owned()));
         changed.extend(rules.headers.as_ref().map(|_| "egress_headers".to_owned()));
     }
-    (values.egress, values.options) = (egress(&options), wire_options(&options));
+    values.egress = egress(&options);
+    values.options = wire_options(&options);
     if let Some(size) = size {
         values.resources = Some(resources(*size));
         changed.push("resources".to_owned());
@@ -260,7 +262,8 @@ fn names(secrets: Option<&TextMap>) -> Vec<String> {
 }
 
 fn of_spec(id: &SandboxId, spec: &SandboxSpec, created: Timestamp) -> v1::Sandbox {
-    let ((network, host_ports), lifecycle) = (network::asked(&spec.template.network), &spec.lifecycle);
+    let (network, host_ports) = network::asked(&spec.template.network);
+    let lifecycle = &spec.lifecycle;
     v1::Sandbox {
         sandbox_id: id.to_string(),
         namespace: spec.name.namespace.to_string(),

@@ -260,7 +260,8 @@ impl TemplateQuery {
         let is_own = |found: &NamedTemplate| self.paging.includes(&found.name.namespace);
         let found = state.templates_from(start).take_while(|found| self.include_shared || is_own(found));
         let found = found.filter(|found| found.shared.is_some() || is_own(found));
-        let (mut page, mut bytes) = (Vec::<v1::Template>::new(), 0);
+        let mut page = Vec::<v1::Template>::new();
+        let mut bytes = 0;
         for found in found.filter(|found| found.spec.labels.includes(&self.labels)) {
             if let Some(last) = page.last().filter(|_| page.len() == self.paging.size || bytes > PAGE_BYTES) {
                 let token = format!("{}/{}", last.namespace, last.name);

@@ -154,7 +154,8 @@ mod tests {
         let world = world();
         let list = |namespace: &str, agent: &str, page_size| {
             all_pages(|page_token| {
-                let (namespace, agent_id) = (namespace.into(), agent.into());
+                let namespace = namespace.into();
+                let agent_id = agent.into();
                 let wire = v1::ListVolumesRequest {
                     namespace,
                     agent_id,
@@ -179,7 +180,8 @@ mod tests {
         let world = world();
         let list = |namespace: &str, name: &str| {
             all_pages(|page_token| {
-                let (namespace, name) = (namespace.into(), name.into());
+                let namespace = namespace.into();
+                let name = name.into();
                 let wire =
                     v1::ListVolumeSnapshotsRequest { namespace, name, page_size: 1, page_token, read: None };
                 let (page, token) = SnapshotQuery::decode(&wire).unwrap().page(&world.state);
@@ -192,7 +194,9 @@ mod tests {
 
     #[test]
     fn every_invalid_field_is_named() {
-        let (namespace, agent_id, page_token) = ("NO".into(), "NO".into(), "default/data".into());
+        let namespace = "NO".into();
+        let agent_id = "NO".into();
+        let page_token = "default/data".into();
         let wire = v1::ListVolumesRequest {
             namespace,
             agent_id,

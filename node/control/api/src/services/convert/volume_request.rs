@@ -99,7 +99,8 @@ pub(crate) fn revert(
 
 /// The ids of the snapshots and volumes to verify.
 pub(crate) fn to_verify(wire: &v1::VerifyVolumesRequest, state: &State) -> Result<Vec<Uuid>, Rejection> {
-    let (mut fields, count) = (Fields::default(), wire.volumes.len() + wire.snapshots.len());
+    let mut fields = Fields::default();
+    let count = wire.volumes.len() + wire.snapshots.len();
     fields.require(
         wire.all == (count == 0),
         "all",

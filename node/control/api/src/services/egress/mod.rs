@@ -34,11 +34,13 @@ impl Api {
 #[sandkeeper_macros::service]
 impl SecretService for Api {
     async fn set_secret(&self, request: Request<v1::SetSecretRequest>) -> Answer<v1::SetSecretResponse> {
-        let ((call, wire), mut fields) = (Call::confined(request, DEFAULT_DEADLINE)?, Fields::default());
+        let (call, wire) = Call::confined(request, DEFAULT_DEADLINE)?;
+        let mut fields = Fields::default();
         let mut new = convert::new_secret(&mut fields, &wire);
         let caller = self.parts().retention.caller_id(&mut fields, &wire.request_id);
         fields.done().map_err(rejected)?;
-        let (namespace, name) = (new.namespace.clone(), new.name.clone());
+        let namespace = new.namespace.clone();
+        let name = new.name.clone();
         new.sealed = self.secret_keys()?.seal_named(&namespace, &caller.id.to_string(), &name, &wire.value);
         let read = self.change_egress(&call, Some(caller), EgressCommand::SetSecret(new)).await?;
         let Some(secret) = read.state.secret(&namespace, &name).map(convert::secret) else {
@@ -53,7 +55,8 @@ impl SecretService for Api {
         &self,
         request: Request<v1::ListSecretsRequest>,
     ) -> Answer<v1::ListSecretsResponse> {
-        let ((call, wire), mut fields) = (Call::confined(request, DEFAULT_DEADLINE)?, Fields::default());
+        let (call, wire) = Call::confined(request, DEFAULT_DEADLINE)?;
+        let mut fields = Fields::default();
         let namespace = fields.label_or_default("namespace", &wire.namespace);
         fields.done().map_err(rejected)?;
         let read = self.read(wire.read, call.deadline).await?;
@@ -65,7 +68,8 @@ impl SecretService for Api {
         &self,
         request: Request<v1::DeleteSecretRequest>,
     ) -> Answer<v1::DeleteSecretResponse> {
-        let ((call, wire), mut fields) = (Call::confined(request, DEFAULT_DEADLINE)?, Fields::default());
+        let (call, wire) = Call::confined(request, DEFAULT_DEADLINE)?;
+        let mut fields = Fields::default();
         let namespace = fields.label_or_default("namespace", &wire.namespace);
         let name = convert::secret_name(&mut fields, &wire.name);
         let caller = self.parts().retention.caller_id(&mut fields, &wire.request_id);
@@ -81,7 +85,8 @@ impl SecretService for Api {
         &self,
         request: Request<v1::ListSecretsKeysRequest>,
     ) -> Answer<v1::ListSecretsKeysResponse> {
-        let (call, keys) = (Call::of(&request, DEFAULT_DEADLINE)?, self.secret_keys()?);
+        let call = Call::of(&request, DEFAULT_DEADLINE)?;
+        let keys = self.secret_keys()?;
         let read = self.read(None, call.deadline).await?;
         let keys = read.scan(move |state| Ok(keys.usage(state))).await?;
         Ok(Response::new(v1::ListSecretsKeysResponse { header: Some(self.header(&read)), keys }))
@@ -114,7 +119,8 @@ impl EgressService for Api {
         &self,
         request: Request<v1::ListEgressPoliciesRequest>,
     ) -> Answer<v1::ListEgressPoliciesResponse> {
-        let ((call, wire), mut fields) = (Call::confined(request, DEFAULT_DEADLINE)?, Fields::default());
+        let (call, wire) = Call::confined(request, DEFAULT_DEADLINE)?;
+        let mut fields = Fields::default();
         let wanted: Option<Label> = fields.optional("namespace", &wire.namespace);
         fields.done().map_err(rejected)?;
         let read = self.read(wire.read, call.deadline).await?;

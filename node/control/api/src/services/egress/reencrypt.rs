@@ -62,7 +62,8 @@ impl Api {
 fn batches(keys: &Keys, state: &State) -> Vec<Vec<Reencryption>> {
     let mut records = state.sealed_records().filter_map(|record| keys.reencrypt(state, &record)).fuse();
     let next_batch = || {
-        let (mut batch, mut bytes) = (Vec::new(), 0);
+        let mut batch = Vec::new();
+        let mut bytes = 0;
         while batch.len() < BATCH_RECORDS && bytes < BATCH_BYTES {
             let Some(record) = records.next() else { break };
             bytes += record.text_bytes();

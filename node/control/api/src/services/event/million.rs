@@ -72,7 +72,8 @@ struct Filled {
 
 impl Filled {
     fn entry(&mut self, entry: Entry) -> LogEntry {
-        let (index, term) = (self.next, 1);
+        let index = self.next;
+        let term = 1;
         let digest = self.state.history_digest();
         self.recorder.pass(Checkpoint { index, revision: self.state.revision(), digest });
         self.state.apply(&entry, term);
@@ -104,7 +105,8 @@ impl Filled {
         self.store.blocking_append(batch).await.unwrap();
         let applied = Some(LogId::new(1.into(), self.next - 1));
         self.store.save_committed(applied).await.unwrap();
-        let (state, membership) = (self.state.clone(), StoredMembership::default());
+        let state = self.state.clone();
+        let membership = StoredMembership::default();
         self.publisher.publish(View { state, applied, membership });
     }
 }
@@ -117,7 +119,8 @@ async fn measure(
     wanted: usize,
     filter: impl Fn(u64) -> Filter,
 ) {
-    let (mut took, mut first) = (Vec::new(), Duration::ZERO);
+    let mut took = Vec::new();
+    let mut first = Duration::ZERO;
     for sample in 0..SAMPLES {
         let filter = filter(rand::rng().random_range(0..EVENTS / EVENTS_OF_ONE));
         let began = Instant::now();
@@ -134,7 +137,9 @@ async fn measure(
     }
     took.sort();
     let at = |share: f64| took[((took.len() - 1) as f64 * share) as usize];
-    let (p50, p99, max) = (at(0.5), at(0.99), at(1.0));
+    let p50 = at(0.5);
+    let p99 = at(0.99);
+    let max = at(1.0);
     let line =
         format!("{whose:30} {wanted:5} events: p50 {p50:?}, p99 {p99:?}, max {max:?}, the first {first:?}");
     writeln!(std::io::stdout(), "{line}").unwrap();
@@ -144,7 +149,8 @@ async fn measure(
 #[ignore = "a measurement"]
 async fn measure_history_lookup_in_a_million_events() {
     let dir = tempfile::tempdir().unwrap();
-    let (log, sections) = (dir.path().join("log"), dir.path().join("index"));
+    let log = dir.path().join("log");
+    let sections = dir.path().join("index");
     let store = LogStore::open(&log, LogOptions::default()).unwrap();
     let (publisher, replica) = Publisher::new();
     let recorder = Recorder::new(FEED_BYTES);

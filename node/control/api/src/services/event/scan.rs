@@ -219,7 +219,9 @@ impl Searcher {
         deadline: Instant,
     ) -> Result<Ended, HistoryError> {
         let key = key_of(filter);
-        let (history, index, scans) = (&self.history, &self.index, &self.scans);
+        let history = &self.history;
+        let index = &self.index;
+        let scans = &self.scans;
         let turn = self.turn(filter.namespace.as_ref());
         Search { history, index, scans, turn: &turn, key, deadline }.run(newest, collected).await
     }
@@ -270,7 +272,8 @@ async fn elsewhere(
     let mut answers: FuturesUnordered<_> = asked.collect();
     let nothing =
         FindEventsResponse { truncated: true, oldest_revision: request.before_revision, events: Vec::new() };
-    let (mut best, mut silent) = (nothing, Vec::new());
+    let mut best = nothing;
+    let mut silent = Vec::new();
     while let Some(answer) = answers.next().await {
         match answer {
             Ok(answer) if !answer.truncated => return Ok(answer),
@@ -304,7 +307,8 @@ mod tests {
         world.create_strong("other");
         world.terminate(&first);
         world.create_strong("web");
-        let (namespace, name) = (Some("default".parse().unwrap()), Some("web".parse().unwrap()));
+        let namespace = Some("default".parse().unwrap());
+        let name = Some("web".parse().unwrap());
         let filter = Filter { namespace, name, ..Filter::default() };
         let mut all = Vec::new();
         for applied in &world.applied() {

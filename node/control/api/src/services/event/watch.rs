@@ -103,7 +103,8 @@ impl Api {
         let (messages, receiver) = mpsc::channel(QUEUE);
         let (end, ended) = oneshot::channel();
         let cluster_id = self.cluster_id();
-        let (node, reported) = (self.node_name(), marks_gaps.then(|| next - 1));
+        let node = self.node_name();
+        let reported = marks_gaps.then(|| next - 1);
         let watcher = Watcher { node, cluster_id, history, filter, scope, next, reported, messages };
         let api = self.clone();
         self.inner.tasks.spawn(async move {
@@ -207,7 +208,8 @@ impl End {
 /// connection once.
 fn next_round() -> Instant {
     static FIRST: LazyLock<Instant> = LazyLock::new(Instant::now);
-    let (first, now) = (*FIRST, Instant::now());
+    let first = *FIRST;
+    let now = Instant::now();
     now + BOOKMARK - Duration::from_nanos(((now - first).as_nanos() % BOOKMARK.as_nanos()) as u64)
 }
 
@@ -228,7 +230,8 @@ struct Watcher {
 impl Watcher {
     async fn run(mut self) -> End {
         let mut bookmark = Instant::now() + BOOKMARK;
-        let (filter, scope) = (std::mem::take(&mut self.filter), self.scope.clone());
+        let filter = std::mem::take(&mut self.filter);
+        let scope = self.scope.clone();
         loop {
             let entries = match self.history.read(self.next, READ_BYTES).await {
                 Ok(entries) => entries,
@@ -290,7 +293,8 @@ impl Watcher {
 
     async fn send(&mut self, events: Vec<Bytes>) -> Result<(), End> {
         let cluster_id = std::mem::take(&mut self.cluster_id);
-        let (node, revision) = (self.node.clone(), self.next - 1);
+        let node = self.node.clone();
+        let revision = self.next - 1;
         self.reported = self.reported.map(|_| revision);
         let message = WatchEventsResponse { node, revision, events, cluster_id };
         self.messages.send_timeout(message, SEND_TIMEOUT).await.map_err(|error| match error {
@@ -317,7 +321,9 @@ fn messages<'a>(
     let wanted = numbered.filter(move |(revision, event, ..)| *revision >= from && filter.matches(event));
     let mut wanted = wanted.peekable();
     std::iter::from_fn(move || {
-        let (mut events, mut bytes, mut last) = (Vec::new(), 0, None);
+        let mut events = Vec::new();
+        let mut bytes = 0;
+        let mut last = None;
         while bytes < MESSAGE_BYTES
             && let Some((revision, core, applied, at)) =
                 wanted.next_if(|(revision, ..)| reported.is_none_or(|before| *revision == before + 1))
@@ -336,7 +342,8 @@ fn messages<'a>(
             };
             bytes += encoded.len();
             events.push(encoded);
-            (last, reported) = (Some(revision), reported.map(|_| revision));
+            last = Some(revision);
+            reported = reported.map(|_| revision);
         }
         // If a gap comes first, the message is its bookmark.
         let last = last.or_else(|| Some(wanted.peek()?.0 - 1))?;
@@ -409,7 +416,9 @@ mod tests {
 
     fn watcher(history: History, next: Revision) -> (Watcher, mpsc::Receiver<WatchEventsResponse>) {
         let (messages, receiver) = mpsc::channel(QUEUE);
-        let (node, cluster_id, filter) = ("n1".into(), String::new(), Filter::default());
+        let node = "n1".into();
+        let cluster_id = String::new();
+        let filter = Filter::default();
         (
             Watcher {
                 node,
@@ -465,10 +474,11 @@ mod tests {
         }
         let all = world.applied();
         let entries = all.last_chunk::<4>().unwrap();
-        let (topic, seen) = (Topic::Name("web".parse().unwrap()), entries[0].last_revision());
+        let topic = Topic::Name("web".parse().unwrap());
+        let seen = entries[0].last_revision();
         for (announced, is_woken) in [(&[1][..], false), (&[1, 2, 3], true), (&[1, 3], true)] {
-            let (topics, deadline) =
-                (sandkeeper_control_consensus::history::topics::Topics::default(), Instant::now() + BOOKMARK);
+            let topics = sandkeeper_control_consensus::history::topics::Topics::default();
+            let deadline = Instant::now() + BOOKMARK;
             topics.announce(&entries[0]);
             let announce = async {
                 for index in announced {

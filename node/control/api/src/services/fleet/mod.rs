@@ -61,7 +61,8 @@ impl Api {
 
 /// Returns at most `size` agents that fit into one response, and the next page's token, if any.
 fn page(agents: impl Iterator<Item = v1::Agent>, size: usize) -> (Vec<v1::Agent>, String) {
-    let (mut page, mut bytes) = (Vec::<v1::Agent>::new(), 0);
+    let mut page = Vec::<v1::Agent>::new();
+    let mut bytes = 0;
     for agent in agents {
         if let Some(last) = page.last().filter(|_| page.len() >= size || bytes >= MAX_PAGE_BYTES) {
             let token = last.agent_id.clone();

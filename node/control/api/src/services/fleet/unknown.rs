@@ -91,7 +91,8 @@ fn adopt_command(request: &v1::AdoptSandboxesRequest) -> Result<Command, sandkee
         text => fields.parsed("namespace", text),
     };
     // An agent cannot run more sandboxes than this.
-    let (count, most) = (request.sandbox_ids.len(), MAX_SLOTS as usize);
+    let count = request.sandbox_ids.len();
+    let most = MAX_SLOTS as usize;
     fields.require(count <= most, "sandbox_ids", format!("must have at most {most} ids, has {count}"));
     let ids =
         request.sandbox_ids.iter().take(most).filter_map(|id| fields.parsed("sandbox_ids", id)).collect();

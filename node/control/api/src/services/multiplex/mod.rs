@@ -104,7 +104,8 @@ impl Session {
     /// Starts writes until there is something to send. Returns `None` at the end of the session.
     async fn next(&mut self) -> Result<Option<v1::MultiplexWritesResponse>, Status> {
         let api = self.api.clone();
-        let (raft, stop) = (&api.parts().raft, &api.parts().stop);
+        let raft = &api.parts().raft;
+        let stop = &api.parts().stop;
         while self.is_reading || !self.tasks.is_empty() {
             // The tasks of cancelled writes take a moment to end.
             let may_read = self.is_reading && self.tasks.len() <= MAX_WRITES;
@@ -162,7 +163,9 @@ impl Session {
         if !self.tasks.is_empty() {
             yield_now().await;
         }
-        let (mut results, mut bytes, mut next) = (Vec::new(), 0, Some(first));
+        let mut results = Vec::new();
+        let mut bytes = 0;
+        let mut next = Some(first);
         while let Some(finished) = next {
             match finished {
                 Ok((sequence, response)) => {

@@ -157,7 +157,8 @@ impl StoreRelayService for Api {
         &self,
         request: Request<v1::StatObjectsRequest>,
     ) -> Answer<v1::StatObjectsResponse> {
-        let (caller, wire) = (Caller::of(&request), request.into_inner());
+        let caller = Caller::of(&request);
+        let wire = request.into_inner();
         let scope = Scope::new(&caller, wire.scope)?;
         let _permit = self.relay_buffers(&scope, 1).await?;
         let access = self.relay_access(scope).await?;
@@ -196,7 +197,8 @@ impl StoreRelayService for Api {
         &self,
         request: Request<Streaming<v1::CreateObjectRequest>>,
     ) -> Answer<v1::CreateObjectResponse> {
-        let (caller, mut inbound) = (Caller::of(&request), request.into_inner());
+        let caller = Caller::of(&request);
+        let mut inbound = request.into_inner();
         let v1::CreateObjectRequest { scope, name, size_bytes, data } =
             self.first_message(&mut inbound).await?.unwrap_or_default();
         let scope = Scope::new(&caller, scope)?;
@@ -208,7 +210,8 @@ impl StoreRelayService for Api {
             reason: error.message().to_owned(),
         };
         let rest = inbound.map_ok(|message| message.data).map_err(interrupted);
-        let (server, chunks) = (&self.inner.relay.server, stream::iter([Ok(data)]).chain(rest).boxed());
+        let server = &self.inner.relay.server;
+        let chunks = stream::iter([Ok(data)]).chain(rest).boxed();
         let received = timeout(BUFFER_TIMEOUT * buffers as u32, server.receive(size_bytes, chunks));
         let received = self.unless_stopped(received).await?;
         let data = received.map_err(|_| unavailable("the object did not arrive in time"))?.map_err(status)?;

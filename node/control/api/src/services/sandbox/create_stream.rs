@@ -127,7 +127,8 @@ async fn serve(
         return Ok(());
     }
     let sequences = BTreeSet::new();
-    let (work, ready) = (FuturesUnordered::new(), VecDeque::new());
+    let work = FuturesUnordered::new();
+    let ready = VecDeque::new();
     let server = Server { api, actor, key, position, sequences, bytes: 0, work, ready, answers };
     server.run(requests).await
 }
@@ -178,7 +179,8 @@ impl Server {
         let mut keep = interval_at(Instant::now() + every, every);
         keep.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let answers = self.answers.clone();
-        let (mut open, mut had_all) = (true, false);
+        let mut open = true;
+        let mut had_all = false;
         while open || !self.sequences.is_empty() {
             let has_capacity = self.sequences.len() < STREAM_WINDOW as usize && self.bytes < STREAM_BYTES;
             tokio::select! {

@@ -84,7 +84,8 @@ impl Api {
             self.inner.pages.keep(&read.state, &wire.namespace, Instant::now());
             PageToken { revision: read.state.revision(), filter: checksum(wire), last }.encode()
         });
-        let (header, selector) = (Some(self.header(read)), wire.selector.clone());
+        let header = Some(self.header(read));
+        let selector = wire.selector.clone();
         v1::ListSandboxesResponse { header, sandboxes, next_page_token, selector, by_start: None }
     }
 

@@ -71,7 +71,8 @@ impl PageToken {
         let (revision, rest) = rest.split_first_chunk::<8>()?;
         let (filter, id) = rest.split_first_chunk::<4>()?;
         let last = std::str::from_utf8(id).ok()?.parse().ok()?;
-        let (revision, filter) = (u64::from_be_bytes(*revision), u32::from_be_bytes(*filter));
+        let revision = u64::from_be_bytes(*revision);
+        let filter = u32::from_be_bytes(*filter);
         (*version == VERSION).then_some(Self { revision, filter, last })
     }
 }
@@ -224,7 +225,8 @@ mod tests {
 
     #[test]
     fn a_namespace_with_many_lists_expires_only_its_own() {
-        let (pages, now) = (Pages::default(), Instant::now());
+        let pages = Pages::default();
+        let now = Instant::now();
         pages.keep(&state(), "quiet", now);
         let busy = || Kept { state: State::new(), namespace: "busy".to_owned(), until: now + KEEP };
         pages.states.lock().extend(std::iter::repeat_with(busy).take(MAX_STATES - 1));

@@ -64,7 +64,8 @@ pub fn public_descriptors() -> FileDescriptorSet {
 /// Reports this node's health until it stops: NOT_SERVING unless a majority confirms the leader. The known
 /// leader may have failed long ago, so each check requests a read index.
 pub(in crate::services) async fn report_health(api: Api, reporter: HealthReporter, stop: CancellationToken) {
-    let (raft, mut reported) = (&api.parts().raft, None);
+    let raft = &api.parts().raft;
+    let mut reported = None;
     let looks = async {
         loop {
             // After NOT_SERVING only a recovery matters, so the check may take as long as a read.

@@ -89,7 +89,8 @@ impl ActivityService for Api {
             }
         }
         all.entries.sort_by_key(|entry| entry.start_time);
-        let (mut bytes, newest) = (0, all.entries.iter().rev().take(limit as usize));
+        let mut bytes = 0;
+        let newest = all.entries.iter().rev().take(limit as usize);
         let kept = newest.take_while(|entry| {
             bytes += entry.encoded_len();
             bytes <= MAX_BYTES

@@ -106,7 +106,8 @@ impl Api {
                 format!("sandbox {} has not been assigned to an agent yet, so it has no output", sandbox.id);
             return Err(Problem::new(Reason::NotAllocated, text).status());
         };
-        let (sandbox_id, stop) = (sandbox.id.to_string(), self.parts().stop.clone());
+        let sandbox_id = sandbox.id.to_string();
+        let stop = self.parts().stop.clone();
         let route = self.route(
             &read.state,
             agent,

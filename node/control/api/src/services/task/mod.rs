@@ -76,7 +76,8 @@ impl Api {
         sandbox: Option<v1::SandboxRef>,
         task: Task,
     ) -> Result<RunningTask, Status> {
-        let (enters, is_connection) = (enters(&task), matches!(task, Task::Connect(_)));
+        let enters = enters(&task);
+        let is_connection = matches!(task, Task::Connect(_));
         let is_command = matches!(task, Task::Command(_) | Task::Start(_) | Task::Attach(_));
         let Opened { first, tunnel, sandbox } = self.open_task(call, sandbox, task, None).await?;
         let Relayed::Output(Output::Started(started)) = first else {
@@ -107,7 +108,8 @@ impl Api {
     ) -> Result<Opened, Status> {
         audit::note(|subject| subject.task(sandbox.as_ref(), &task));
         sandbox.confine(&call.scope())?;
-        let (enters, reads_egress_log) = (enters(&task), matches!(task, Task::EgressLog(_)));
+        let enters = enters(&task);
+        let reads_egress_log = matches!(task, Task::EgressLog(_));
         let is_commit = matches!(task, Task::Commit(_) | Task::CommitLayer(_));
         let reads_layer = match &task {
             Task::CommitLayer(commit) => commit.layer_generation > 0,
@@ -196,7 +198,8 @@ impl Api {
     ) -> Result<(Relayed, Tunnel), Status> {
         // The start has its own deadline once the sandbox runs.
         let call = Call { deadline: Instant::now() + DEFAULT_DEADLINE, ..call.clone() };
-        let (sandbox_id, target) = (sandbox.id.to_string(), (&sandbox.id, &sandbox.spec.name.namespace));
+        let sandbox_id = sandbox.id.to_string();
+        let target = (&sandbox.id, &sandbox.spec.name.namespace);
         // After a detour, the other node adds the variables.
         let direct =
             claimed::with_variables(&session::marked(task.clone()), &sandbox.spec, &self.parts().secrets);

@@ -171,7 +171,9 @@ impl Api {
         tunnel: &Tunnel,
         is_forwarded: bool,
     ) {
-        let (down, end, stop) = (tunnel.down.clone(), tunnel.end.clone(), self.parts().stop.clone());
+        let down = tunnel.down.clone();
+        let end = tunnel.end.clone();
+        let stop = self.parts().stop.clone();
         let forward = async move {
             let denial = loop {
                 match inbound.message().await {

@@ -90,7 +90,8 @@ impl RunningTask {
 
     /// Waits until the task exits, and merges its results.
     pub(in crate::services) async fn finish(mut self) -> Result<v1::TaskResult, Status> {
-        let (mut merged, mut bytes) = (v1::TaskResult::default(), 0);
+        let mut merged = v1::TaskResult::default();
+        let mut bytes = 0;
         while let Some(output) = self.outputs.next().await {
             match output? {
                 Output::Result(result) => {

@@ -63,7 +63,8 @@ impl Api {
     /// Finds a sandbox that the caller may see, in the state or else in the history.
     pub(super) async fn trail(&self, target: Option<&v1::SandboxRef>, call: &Call) -> Result<Trail, Status> {
         let wanted = only_sandbox_ref(target).map_err(rejected)?;
-        let (state, scope) = (self.read(None, call.deadline).await?.state, call.scope());
+        let state = self.read(None, call.deadline).await?.state;
+        let scope = call.scope();
         let (id, namespace, current, generation) = match scope.find(&state, &wanted) {
             Ok(found) => (
                 found.id.clone(),
@@ -133,7 +134,8 @@ impl Api {
         count: usize,
         call: &Call,
     ) -> Result<Vec<v1::Event>, Status> {
-        let (searcher, scope) = (&self.parts().searcher, call.scope());
+        let searcher = &self.parts().searcher;
+        let scope = call.scope();
         // A search within a namespace takes its turn by itself.
         let turn = searcher.turn(scope.namespace().filter(|_| filter.namespace.is_none()));
         let found = Box::pin(async {

@@ -129,7 +129,8 @@ pub(in crate::services) fn relay<T: Send + 'static>(
     answer: impl Fn(Relayed) -> Option<T> + Clone + Send + 'static,
 ) -> BoxStream<'static, Result<T, Status>> {
     let next = move |state: Option<(Tunnel, CancellationToken)>| {
-        let (nothing, answer) = (nothing.clone(), answer.clone());
+        let nothing = nothing.clone();
+        let answer = answer.clone();
         async move {
             let (mut tunnel, stop) = state?;
             loop {

@@ -88,7 +88,9 @@ impl Api {
         if sandbox.idle_policy().is_none() {
             return outputs;
         }
-        let (api, actor, mut sandbox) = (self.clone(), call.actor.clone(), sandbox.clone());
+        let api = self.clone();
+        let actor = call.actor.clone();
+        let mut sandbox = sandbox.clone();
         let deadline = Instant::now() + LATE_SUSPEND;
         let watch = async move {
             while api.changed(&sandbox, deadline).await
@@ -115,11 +117,13 @@ impl Api {
         if !resumes_automatically(sandbox) {
             return Box::pin(std::future::pending());
         }
-        let (api, id) = (self.clone(), sandbox.id.clone());
+        let api = self.clone();
+        let id = sandbox.id.clone();
         Box::pin(async move {
             let look =
                 |view: &View| view.state.sandbox(&id).is_some_and(|now| now.status.is_paused()).then_some(());
-            let (waiters, replica) = (&api.parts().waiters, api.parts().raft.replica());
+            let waiters = &api.parts().waiters;
+            let replica = api.parts().raft.replica();
             while waiters.until(&id, replica, Instant::now() + PAUSE_WAIT, look).await.is_none() {}
         })
     }
@@ -152,9 +156,11 @@ impl Api {
         queue_timeout: Option<prost_types::Duration>,
         deadline: Instant,
     ) -> Result<(), Status> {
-        let (namespace, sandbox_id) = (sandbox.spec.name.namespace.to_string(), sandbox.id.to_string());
+        let namespace = sandbox.spec.name.namespace.to_string();
+        let sandbox_id = sandbox.id.to_string();
         let r#ref = Some(v1::SandboxRef { namespace, sandbox_id, ..Default::default() });
-        let (expected_revision, retention) = (sandbox.status.revision, &self.parts().retention);
+        let expected_revision = sandbox.status.revision;
+        let retention = &self.parts().retention;
         let request = if sandbox.status.is_suspended() || sandbox.status.is_saved() {
             let resume =
                 v1::ResumeSandboxRequest { r#ref, expected_revision, queue_timeout, ..Default::default() };

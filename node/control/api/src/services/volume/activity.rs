@@ -21,13 +21,15 @@ impl Api {
     }
 
     pub(in crate::services) fn describe_volume(&self, volume: &Volume, state: &State) -> v1::Volume {
-        let (wire, activity) = (convert::volume(volume, state), self.activity_of(volume));
+        let wire = convert::volume(volume, state);
+        let activity = self.activity_of(volume);
         let used_bytes = activity.used_bytes.unwrap_or(wire.used_bytes).min(wire.size_bytes);
         v1::Volume { used_bytes, transfer: activity.transfer, ..wire }
     }
 
     pub(in crate::services) fn describe_snapshot(&self, snapshot: &VolumeSnapshot) -> v1::VolumeSnapshot {
-        let (mut wire, sessions) = (convert::snapshot(snapshot), &self.parts().sessions);
+        let mut wire = convert::snapshot(snapshot);
+        let sessions = &self.parts().sessions;
         let inherited_from =
             |view: &Arc<View>| convert::inherited_from(snapshot.checkpoint.as_ref(), &view.state);
         wire.inherited_from = self.parts().raft.replica().look(inherited_from);

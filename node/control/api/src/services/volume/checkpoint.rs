@@ -77,7 +77,8 @@ impl Api {
         agent: &AgentId,
         deadline: Instant,
     ) -> Result<(), Status> {
-        let (parts, name) = (self.parts(), &requested.name);
+        let parts = self.parts();
+        let name = &requested.name;
         let failed = |reason, why: String| {
             let problem = Problem::new(reason, format!("volume {name} is not checkpointed: {why}"));
             Err(problem.with("volume", name).with("agent_id", agent).status())
@@ -104,7 +105,8 @@ impl Api {
                 }
                 None => {}
             }
-            let (now, transfer) = (Instant::now(), self.activity_of(requested).transfer);
+            let now = Instant::now();
+            let transfer = self.activity_of(requested).transfer;
             let status =
                 transfer.as_ref().map_or_else(|| "no transfer is reported".to_owned(), describe_transfer);
             if stall.observe(transfer.as_ref(), now) >= FAILING_FOR {

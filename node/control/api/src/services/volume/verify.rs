@@ -132,13 +132,16 @@ impl Api {
                 format!("this node already runs {MAX_CALLS} checks of the volume store; wait for one to end");
             Problem::new(Reason::TooManyStoreChecks, text).status()
         })?;
-        let (api, (sender, mut receiver)) = (self.clone(), mpsc::channel(1));
+        let api = self.clone();
+        let (sender, mut receiver) = mpsc::channel(1);
         self.inner.tasks.spawn(async move {
-            let (_permit, report) = (permit, Report::default());
+            let _permit = permit;
+            let report = Report::default();
             let flush = || async {
                 let results = std::mem::take(&mut *report.results.lock());
                 for results in results.chunks(MAX_RESULTS).chain(results.is_empty().then_some(&[][..])) {
-                    let (results, read_bytes) = (results.to_vec(), report.progress.done());
+                    let results = results.to_vec();
+                    let read_bytes = report.progress.done();
                     sender
                         .send(Ok(v1::VolumeResults { results, total: total as u64, read_bytes }))
                         .await
@@ -221,8 +224,8 @@ impl Api {
         report: &Report,
     ) -> Result<(), Failure> {
         let inspector = self.inspector(Some(actor), false, &report.progress).await?;
-        let (replica, cluster) =
-            (self.parts().raft.replica(), state.cluster().map(|cluster| cluster.id).unwrap_or_default());
+        let replica = self.parts().raft.replica();
+        let cluster = state.cluster().map(|cluster| cluster.id).unwrap_or_default();
         let foreign = |id| {
             let checkpoint =
                 replica.look(|view| view.state.reference(&id).map(|found| stored(found.checkpoint)));
@@ -256,7 +259,8 @@ impl Api {
     }
 
     fn blob_result(&self, namespace: &Label, digest: BlobDigest, finding: Finding) -> v1::VolumeResult {
-        let (state, mut result) = (self.parts().raft.replica().state(), encode(finding));
+        let state = self.parts().raft.replica().state();
+        let mut result = encode(finding);
         if !result.damage.is_empty() {
             let shared = state.shared_images().filter(|image| image.namespace == namespace);
             let all = state.images_after(namespace, ImageName::default()).chain(shared);
@@ -264,7 +268,8 @@ impl Api {
             result.images =
                 broken.filter_map(|image| image.name).take(NAMED_IMAGES).map(ToString::to_string).collect();
         }
-        let (own, blob) = (state.cluster().map(|cluster| cluster.id), state.blob(namespace, digest));
+        let own = state.cluster().map(|cluster| cluster.id);
+        let blob = state.blob(namespace, digest);
         let foreign = blob.map(|blob| blob.cluster).filter(|cluster| Some(*cluster) != own);
         v1::VolumeResult {
             namespace: namespace.to_string(),

@@ -78,7 +78,8 @@ impl Comparison {
     }
 
     fn compare_lifetime(&mut self, sandbox: &Sandbox, terms: v1::SandboxTerms) {
-        let (name, status) = (&sandbox.spec.name, &sandbox.status);
+        let name = &sandbox.spec.name;
+        let status = &sandbox.status;
         if terms.frozen != status.suspension.is_some() {
             let detail = if terms.frozen {
                 "backup: running; agent: suspended"
@@ -108,15 +109,18 @@ impl Comparison {
     }
 
     fn compare_plan(&mut self, sandbox: &Sandbox, plan: v1::EgressPlan) {
-        let (name, options) = (&sandbox.spec.name, sandbox.spec.template.options());
-        let (own, policy) = (decode(plan.own), decode(plan.policy));
+        let name = &sandbox.spec.name;
+        let options = sandbox.spec.template.options();
+        let own = decode(plan.own);
+        let policy = decode(plan.policy);
         if let Some(detail) = difference(&options.egress_rules(), &own) {
             self.findings.differs("egress", name, detail, restrict(sandbox, &own));
         }
         let known = self.policies.entry(name.namespace.clone()).or_default();
         *known = intersection(known, &policy);
 
-        let (backup, agent) = (egress_sources(&self.state, &sandbox.spec), plan.sources.unwrap_or_default());
+        let backup = egress_sources(&self.state, &sandbox.spec);
+        let agent = plan.sources.unwrap_or_default();
         self.compare_secrets(&name.namespace, &agent, &backup.secret_times);
         let headers = options.egress_options().headers.iter().zip(&backup.header_digests);
         let (kept, gone): (Vec<_>, Vec<_>) =
@@ -261,7 +265,8 @@ fn intersection(a: &EgressRules, b: &EgressRules) -> EgressRules {
         |rules: &[SmolStr]| -> Vec<Rule> { rules.iter().filter_map(|rule| rule.parse().ok()).collect() };
     let allow = match (a.allow.as_deref(), b.allow.as_deref()) {
         (Some(a), Some(b)) if a != b => {
-            let (a, b) = (parse(a), parse(b));
+            let a = parse(a);
+            let b = parse(b);
             let shared = a.iter().flat_map(|a| b.iter().filter_map(move |b| a.overlap(b)));
             Some(sorted(shared.map(|rule| rule.to_smolstr())))
         }

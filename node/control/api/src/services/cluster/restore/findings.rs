@@ -94,7 +94,8 @@ impl Findings {
 
     /// The most important findings that fit into a response, and the number of the others.
     pub fn into_page(self) -> (Vec<v1::RestoreFinding>, u64) {
-        let (mut all, mut bytes): (Vec<_>, _) = (self.found.into_values().collect(), 0);
+        let mut all: Vec<_> = self.found.into_values().collect();
+        let mut bytes: _ = 0;
         // Without their agents, all sandboxes have a finding. These must not displace the credentials.
         all.sort_by_key(|found| {
             (found.change.is_empty(), !found.differs, matches!(&*found.kind, "egress" | "expiry"))

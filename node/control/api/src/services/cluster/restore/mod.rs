@@ -39,7 +39,8 @@ impl Api {
             let text = "this cluster has no unconfirmed restore, so there is nothing to review";
             return Err(rejected(Rejection::FailedPrecondition(text.to_owned())));
         };
-        let ((findings, omitted), read) = (found.into_page(), self.read(None, call.deadline).await?);
+        let (findings, omitted) = found.into_page();
+        let read = self.read(None, call.deadline).await?;
         Ok(v1::ReviewRestoreResponse { header: Some(self.header(&read)), findings, omitted })
     }
 
@@ -48,7 +49,8 @@ impl Api {
         let changes = stream::iter(found.take_changes()).map(|change| self.correct_backup(change, call));
         changes.buffer_unordered(CONCURRENT).try_collect::<()>().await?;
         self.order(Command::ConfirmRestore, call).await?;
-        let ((findings, omitted), read) = (found.into_page(), self.read(None, call.deadline).await?);
+        let (findings, omitted) = found.into_page();
+        let read = self.read(None, call.deadline).await?;
         Ok(v1::ConfirmRestoreResponse { header: Some(self.header(&read)), findings, omitted })
     }
 
