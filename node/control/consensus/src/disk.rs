@@ -147,11 +147,13 @@ mod tests {
 
     #[test]
     fn a_silent_voter_is_logged_periodically() {
-        let (mut silence, begun) = (Silence::default(), Instant::now());
+        let mut silence = Silence::default();
+        let begun = Instant::now();
         let mut said = |seconds: u64, answer: &Result<Option<LowNode>, String>| {
             silence.note(2, "node-2", answer, begun + Duration::from_secs(seconds))
         };
-        let (silent, answers) = (Err("connection refused".to_owned()), Ok(None));
+        let silent = Err("connection refused".to_owned());
+        let answers = Ok(None);
         assert_eq!([0, 8, 10, 12, 300].map(|at| said(at, &silent)), [false, false, true, false, false]);
         assert!(said(610, &silent) && !said(612, &answers));
         assert_eq!([614, 622, 624].map(|at| said(at, &silent)), [false, false, true], "it counts anew");

@@ -158,7 +158,8 @@ pub fn revision_after(log_entry: &LogEntry, revision: Revision) -> Result<Option
 /// # Errors
 /// If it can't be decoded.
 pub fn applied(log_entry: &LogEntry) -> Result<AppliedEntry, SourceError> {
-    let (index, term) = (log_entry.log_id.index(), log_entry.log_id.committed_leader_id().term);
+    let index = log_entry.log_id.index();
+    let term = log_entry.log_id.committed_leader_id().term;
     let fault = |what: &str| SourceError::Fault(format!("log entry {index}: {what}"));
     let EntryPayload::Normal(data) = &log_entry.payload else { return Err(fault("it has no events")) };
     let entry = data.entry().map_err(|error| fault(&error.to_string()))?;

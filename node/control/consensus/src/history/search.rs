@@ -99,7 +99,8 @@ impl<'a> Search<'a> {
     }
 
     async fn lookup(&self, end: Revision) -> Result<Option<Places>, HistoryError> {
-        let (index, key) = (self.index.clone(), self.key);
+        let index = self.index.clone();
+        let key = self.key;
         match try_blocking(move || index.lookup(key, end)).await {
             Ok(found) => found.map_err(|fault| HistoryError::Fault(describe(&fault))),
             Err(error) => Err(HistoryError::Fault(error.to_string())),

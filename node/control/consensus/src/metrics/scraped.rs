@@ -266,7 +266,8 @@ impl Scraped {
             let agents = short.iter().filter(|name| **name == resource).count();
             set(&self.agents_under_pressure, "resource", resource, agents as u64);
         }
-        let (capacity, disk) = (state.capacity(), state.disk_capacity());
+        let capacity = state.capacity();
+        let disk = state.disk_capacity();
         set_capacity(&self.capacity_total, capacity.total, disk.total);
         set_capacity(&self.capacity_allocated, capacity.allocated, disk.allocated);
         set_capacity(&self.capacity_free, capacity.free, disk.free);

@@ -94,7 +94,10 @@ impl TemplateMetrics {
     }
 
     pub(super) fn compute(&self, state: &State, now: Timestamp) {
-        let (mut ready, mut starting, mut target, mut backing_off) = (0, 0, 0, 0);
+        let mut ready = 0;
+        let mut starting = 0;
+        let mut target = 0;
+        let mut backing_off = 0;
         for pool in state.templates_with_pools().map(|template| state.pool_status(template, now)) {
             ready += u64::from(pool.ready);
             starting += u64::from(pool.starting);

@@ -153,7 +153,8 @@ async fn form_or_join(node: &RaftNode, join: &[String]) -> Result<Entered, Boots
         JoinStatus::Between { .. } | JoinStatus::New => {}
     }
     node.set_joining(expect == 0);
-    let (mut progress, mut round) = (Progress::default(), 0);
+    let mut progress = Progress::default();
+    let mut round = 0;
     loop {
         let now = join_status(node).await?;
         let known = if let JoinStatus::Between { others, .. } = &now { &others[..] } else { &[] };
@@ -407,7 +408,8 @@ fn waiting_text(local: &LocalNode, expect: u64, seen: &Seen) -> String {
         text = format!("{text}: {silent}");
     }
     for other in seen.nodes.values().filter(|other| other.bootstrap_expect != expect) {
-        let (name, theirs) = (&other.name, other.bootstrap_expect);
+        let name = &other.name;
+        let theirs = other.bootstrap_expect;
         text = format!(
             "{text}; {name} ({}) expects {theirs} nodes, {} expects {expect}",
             other.peer_address, local.member.name
@@ -444,7 +446,8 @@ mod tests {
     use super::*;
 
     fn described(node_id: NodeId, name: &str, expect: u64) -> DescribeResponse {
-        let (peer_address, api_address) = (format!("{name}:7601"), format!("{name}:7600"));
+        let peer_address = format!("{name}:7601");
+        let api_address = format!("{name}:7600");
         DescribeResponse {
             node_id,
             name: name.to_owned(),

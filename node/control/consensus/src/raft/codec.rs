@@ -173,7 +173,8 @@ pub fn split_append(mut request: AppendEntriesRequest<TypeConfig>) -> Vec<Append
     if total <= APPEND_TARGET_BYTES {
         return vec![request];
     }
-    let (vote, leader_commit) = (request.vote, request.leader_commit);
+    let vote = request.vote;
+    let leader_commit = request.leader_commit;
     let mut parts = Vec::new();
     let mut prev_log_id = request.prev_log_id;
     let mut entries: Vec<LogEntry> = Vec::new();

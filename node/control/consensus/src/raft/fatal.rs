@@ -40,7 +40,8 @@ impl FatalFault {
         name: &'static str,
         task: F,
     ) -> impl Future<Output = F::Output> + use<F> {
-        let (guard, task) = (self.on_panic(name), Box::pin(task));
+        let guard = self.on_panic(name);
+        let task = Box::pin(task);
         async move {
             let _guard = guard;
             task.await

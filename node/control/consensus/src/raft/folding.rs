@@ -79,7 +79,8 @@ impl Folding {
         match applied {
             CoreApplied::Skipped => Ok((Applied::Skipped { revision }, None)),
             CoreApplied::Done { .. } => {
-                let (term, index) = (term_of(log_id), log_id.index());
+                let term = term_of(log_id);
+                let index = log_id.index();
                 let applied = (!entry.events.is_empty()).then(|| AppliedEntry::new(term, index, entry));
                 Ok((Applied::Done { revision }, applied))
             }

@@ -161,7 +161,8 @@ fn fuzz_entry() {
 
 /// Consecutive chunks, each with a 2-byte length prefix.
 fn chunks_of(bytes: &[u8]) -> Vec<Vec<u8>> {
-    let (mut chunks, mut rest) = (Vec::new(), bytes);
+    let mut chunks = Vec::new();
+    let mut rest = bytes;
     while let Some((length, behind)) = rest.split_first_chunk::<2>() {
         let (chunk, behind) = behind.split_at(usize::from(u16::from_le_bytes(*length)).min(behind.len()));
         chunks.push(chunk.to_vec());

@@ -169,7 +169,9 @@ impl RaftNode {
         let peers = Arc::new(Peers::new(Arc::clone(&local)).with_dialer(security.dialer()));
         let raft_config = raft_config(config)?;
 
-        let (for_machine, for_store, reader) = (Arc::clone(&local), store.clone(), log.reader());
+        let for_machine = Arc::clone(&local);
+        let for_store = store.clone();
+        let reader = log.reader();
         let index_directory = config.data_dir.join("index");
         let opened = try_blocking(move || {
             let index = SubjectIndex::open(&index_directory)?;
@@ -188,7 +190,8 @@ impl RaftNode {
             .await
             .map_err(|fatal| StartError::Raft(fatal.to_string()))?;
 
-        let (cancel, tasks) = (CancellationToken::new(), TaskTracker::new());
+        let cancel = CancellationToken::new();
+        let tasks = TaskTracker::new();
         let leader_changes = LeaderChanges::default();
         let reads =
             ReadIndexes::start(&raft, &peers, leader_changes.clone(), replica.clone(), &tasks, &cancel);
@@ -233,7 +236,9 @@ impl RaftNode {
         let fatal = &local.fatal;
         let changes = self.inner.leader_changes.clone();
         let follow = leadership::follow(raft.clone(), replica.clone(), leads, changes, cancel.clone());
-        let (stopped, reported, cancelled) = (raft.clone(), fatal.clone(), cancel.clone());
+        let stopped = raft.clone();
+        let reported = fatal.clone();
+        let cancelled = cancel.clone();
         tasks.spawn(fatal.essential("the leadership watch", async move {
             follow.await;
             match metrics(&stopped).running_state {
@@ -258,11 +263,12 @@ impl RaftNode {
         self.spawn("the stalled disk watch", hung_disk::watch(self.clone()));
         self.spawn("the election timer", elections::run(self.clone(), config.election));
         self.spawn("the heartbeat timer", heartbeats::run(raft.clone(), config.heartbeat));
-        let (secure, reported) = (self.security().clone().run(replica.clone()), fatal.clone());
+        let secure = self.security().clone().run(replica.clone());
+        let reported = fatal.clone();
         self.spawn("the security task", async move { reported.report(secure.await.to_string()) });
         if identity.cluster_id.is_none() {
-            let (keep, node) =
-                (keep_cluster_id(replica.clone(), identity, config.data_dir.clone()), self.clone());
+            let keep = keep_cluster_id(replica.clone(), identity, config.data_dir.clone());
+            let node = self.clone();
             self.spawn("the identity writer", async move {
                 if let Err(fault) = keep.await {
                     node.report_fault(&fault);
@@ -293,7 +299,8 @@ impl RaftNode {
             space: space.clone(),
             progress: Arc::clone(progress),
         };
-        let (cancel, fatal) = (cancel.clone(), local.fatal.clone());
+        let cancel = cancel.clone();
+        let fatal = local.fatal.clone();
         tasks.spawn(local.fatal.essential("the history retention", async move {
             if let Err(fault) = retention.run(cancel).await {
                 fatal.report(describe(&fault));

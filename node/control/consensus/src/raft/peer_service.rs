@@ -332,7 +332,8 @@ impl PeerService for PeerApi {
 
     async fn vote(&self, request: Request<RaftMessage>) -> Answer<RaftMessage> {
         self.node.admit_raft_message().await?;
-        let (raft, request) = (&self.node.inner.raft, Self::read::<WireVoteRequest>(request)?);
+        let raft = &self.node.inner.raft;
+        let request = Self::read::<WireVoteRequest>(request)?;
         of_raft(async {
             let own = if request.leadership_transfer {
                 Some(raft.with_raft_state(|state| *state.vote_ref()).await?)

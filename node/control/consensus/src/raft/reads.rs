@@ -337,8 +337,9 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn retries_to_an_unresponsive_leader_are_rate_limited() {
-        let (tasks, cancel, asked) =
-            (TaskTracker::new(), CancellationToken::new(), Arc::new(AtomicU32::new(0)));
+        let tasks = TaskTracker::new();
+        let cancel = CancellationToken::new();
+        let asked = Arc::new(AtomicU32::new(0));
         let count = Arc::clone(&asked);
         let rounds =
             Rounds::start(&tasks, &FatalFault::default(), cancel.clone(), CONCURRENT_ROUNDS, move || {

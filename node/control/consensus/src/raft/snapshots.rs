@@ -211,8 +211,8 @@ pub(crate) fn whole(state: State) -> Result<State, Impossible> {
     thread::scope(|scope| {
         state.whole_with(|records| {
             let named = records.clone();
-            let (sum, names) =
-                (scope.spawn(move || records.record_sum()), scope.spawn(move || named.index_names()));
+            let sum = scope.spawn(move || records.record_sum());
+            let names = scope.spawn(move || named.index_names());
             move || (joined(sum), joined(names))
         })
     })
@@ -389,13 +389,16 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
     type SnapshotData = SnapshotFile;
 
     async fn build_snapshot(&mut self) -> Result<Snapshot, io::Error> {
-        let (store, view) = (self.store.clone(), self.view.clone());
+        let store = self.store.clone();
+        let view = self.view.clone();
         let checkpoints = self.checkpoints.clone();
         let written = try_blocking(move || write(&store, &view, &checkpoints)).await;
         let file = written.map_err(io::Error::other)??;
-        let (id, revision) = (file.id(), self.view.revision());
+        let id = file.id();
+        let revision = self.view.revision();
         tracing::info!(revision, log_index = id.index, bytes = file.length(), "created a snapshot");
-        let (last_log_id, last_membership) = (self.view.applied, self.view.membership.clone());
+        let last_log_id = self.view.applied;
+        let last_membership = self.view.membership.clone();
         let meta = SnapshotMeta { last_log_id, last_membership };
         self.state.settle(self.applied_bytes);
         self.state.set_newest(meta.clone(), file.clone());
@@ -413,7 +416,8 @@ mod tests {
     fn an_early_error_in_a_long_snapshot_is_reported_while_others_read() {
         let dir = tempfile::tempdir().unwrap();
         let store = SnapshotStore::open(dir.path()).unwrap();
-        let (applied, membership) = (Some(LogId::new(1.into(), 7)), StoredMembership::default());
+        let applied = Some(LogId::new(1.into(), 7));
+        let membership = StoredMembership::default();
         let view = View { state: State::new(), applied, membership };
         let header = SnapshotHeader::of(&view, &Checkpoints::default());
         let mut writer = store.create(LogId::new(1.into(), 7).into(), &header.encode()).unwrap();

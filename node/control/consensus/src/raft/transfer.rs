@@ -71,7 +71,9 @@ pub(super) async fn begin(
     announcement: &Announcement,
 ) -> Result<SnapshotReceiver, TransferError> {
     let last = last_log_id(&announcement.meta)?;
-    let (store, length, digest) = (store.clone(), announcement.length, announcement.digest);
+    let store = store.clone();
+    let length = announcement.length;
+    let digest = announcement.digest;
     match try_blocking(move || store.receive(last.into(), length, digest)).await {
         Ok(receiver) => Ok(receiver?),
         Err(stopped) => Err(Status::unavailable(stopped.to_string()).into()),

@@ -150,7 +150,8 @@ mod tests {
 
     #[test]
     fn a_new_issuer_is_used_only_once_it_is_trusted() {
-        let (old, new) = (Authority::generate("prod").unwrap(), Authority::generate("prod").unwrap());
+        let old = Authority::generate("prod").unwrap();
+        let new = Authority::generate("prod").unwrap();
         let dir = directory(&old, "node/a", Duration::from_hours(1));
         old.save(dir.path()).unwrap();
         let credentials = load(dir.path(), "a").unwrap();

@@ -123,7 +123,8 @@ impl NodeSecurity {
         let (Some(identity), Some(replica)) = (&certificate.identity, self.0.replica.get()) else {
             return false;
         };
-        let (path, enrolled) = (identity.path(), Timestamp(certificate.enrolled_nanos()));
+        let path = identity.path();
+        let enrolled = Timestamp(certificate.enrolled_nanos());
         replica.look(|view| view.state.is_revoked(&path, enrolled))
     }
 
@@ -155,7 +156,8 @@ impl NodeSecurity {
     }
 
     async fn follow(&self, replica: &Replica) -> SecurityError {
-        let (mut views, mut known) = (replica.subscribe(), None);
+        let mut views = replica.subscribe();
+        let mut known = None;
         loop {
             if let Err(error) = self.adopt_mode(replica).await {
                 return error;

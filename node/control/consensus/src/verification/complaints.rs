@@ -55,7 +55,8 @@ mod tests {
 
     #[test]
     fn a_mismatch_is_logged_at_once_and_then_periodically() {
-        let (mut complaints, start) = (Complaints::default(), Instant::now());
+        let mut complaints = Complaints::default();
+        let start = Instant::now();
         assert!(complaints.is_due(1, start));
         assert!(!complaints.is_due(1, start + REMINDER / 2));
         assert!(complaints.is_due(2, start + REMINDER / 2));

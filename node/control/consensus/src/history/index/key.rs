@@ -81,7 +81,8 @@ impl Key {
 
     /// Hashed in one piece: many small ones take twice as long, and each event has up to five keys.
     fn of(parts: &[&[u8]]) -> Self {
-        let (mut text, mut end) = ([0; LONGEST], 0);
+        let mut text = [0; LONGEST];
+        let mut end = 0;
         for part in parts {
             for bytes in [&(part.len() as u64).to_le_bytes(), *part] {
                 text[end..end + bytes.len()].copy_from_slice(bytes);

@@ -192,11 +192,13 @@ fn put_places(entries: &[Entry], out: &mut Vec<u8>) {
     for of_key in entries.chunk_by(|a, b| a.key == b.key) {
         out.put_u64_le(of_key[0].key.0);
         encode_varint(of_key.len() as u64, out);
-        let (mut revision, mut index) = (0, 0);
+        let mut revision = 0;
+        let mut index = 0;
         for entry in of_key {
             encode_varint(u64::from(entry.revision - revision), out);
             encode_varint(u64::from(entry.index - index), out);
-            (revision, index) = (entry.revision, entry.index);
+            revision = entry.revision;
+            index = entry.index;
         }
     }
 }
@@ -234,7 +236,9 @@ impl Section {
         if head[5] > MAX_BITS {
             return Err(damaged("its bucket count is too large"));
         }
-        let (from, to, first_index) = (u64_at(8), u64_at(16), u64_at(24));
+        let from = u64_at(8);
+        let to = u64_at(16);
+        let first_index = u64_at(24);
         Ok(Self { path: path.to_owned(), file, from, to, first_index, bits: head[5] })
     }
 
@@ -256,7 +260,8 @@ impl Section {
     fn bucket(&self, bucket: usize) -> Result<(u64, Vec<u8>), Corrupt> {
         let mut ends = [0; 8];
         read_at(&self.file, &self.path, &mut ends, (HEAD_BYTES + 4 * bucket) as u64)?;
-        let (begin, end) = ((&ends[..4]).get_u32_le(), (&ends[4..]).get_u32_le());
+        let begin = (&ends[..4]).get_u32_le();
+        let end = (&ends[4..]).get_u32_le();
         let length = end.checked_sub(begin).filter(|length| (4..=MAX_BUCKET_BYTES).contains(length));
         let length = length.ok_or_else(|| damaged(format!("bucket {bucket} has an invalid length")))?;
         let mut bytes = vec![0; length as usize];
@@ -299,7 +304,8 @@ impl Section {
         while !bucket.is_empty() {
             let this = bucket.try_get_u64_le().ok()?;
             let count = decode_varint(&mut bucket).ok()?;
-            let (mut revision, mut index) = (self.from, self.first_index);
+            let mut revision = self.from;
+            let mut index = self.first_index;
             for _ in 0..count {
                 revision = decode_varint(&mut bucket).ok()?.checked_add(revision)?;
                 index = decode_varint(&mut bucket).ok()?.checked_add(index)?;

@@ -15,7 +15,8 @@ use crate::raft::node::removal::is_missing;
 pub async fn announce_addresses(node: &RaftNode) -> Result<(), BootstrapError> {
     node.not_a_copy().await.map_err(BootstrapError::Refused)?;
     let local = node.local();
-    let (mut progress, mut moved) = (Progress::default(), false);
+    let mut progress = Progress::default();
+    let mut moved = false;
     loop {
         let members =
             node.effective_members().await.map_err(|fatal| BootstrapError::Stopped(fatal.to_string()))?;
@@ -54,7 +55,9 @@ pub async fn announce_addresses(node: &RaftNode) -> Result<(), BootstrapError> {
         // A leader, or the only node of a restored cluster, has to record the address itself.
         let itself =
             (members.len() == 1 || node.leads()).then_some((local.node_id, &local.member.peer_address));
-        let (mut refused, mut maybe_later, mut notes) = (None, false, Vec::new());
+        let mut refused = None;
+        let mut maybe_later = false;
+        let mut notes = Vec::new();
         for (id, address) in itself.into_iter().chain(others) {
             let joined = tokio::select! {
                 joined = join_through(node, id, address) => joined,

@@ -77,7 +77,8 @@ fn check_not_a_copy(
     members: &BTreeMap<NodeId, Member>,
     claims: &Claims,
 ) -> Result<(), BootstrapError> {
-    let (id, own) = (node.local().node_id, &node.local().member);
+    let id = node.local().node_id;
+    let own = &node.local().member;
     let has_moved = members.get(&id).is_some_and(|recorded| recorded.peer_address != own.peer_address);
     match claims.get(&id).into_iter().flatten().find(|address| **address != own.peer_address) {
         Some(other) if has_moved => {

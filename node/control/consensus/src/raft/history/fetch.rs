@@ -161,7 +161,9 @@ impl Fetch<'_> {
         let begun = blocking(move || log.begin_fetch(start.to_start())).await?;
         let mut collected = Collected { log: begun, chain: Chain::new(start) };
         let mut pace = Pace::new();
-        let (mut turn, mut failures, mut logged_at) = (0, 0, Instant::now());
+        let mut turn = 0;
+        let mut failures = 0;
+        let mut logged_at = Instant::now();
         while collected.log.end() < self.end {
             let next = collected.log.end();
             self.progress.set_missing(self.end - next);
@@ -174,7 +176,8 @@ impl Fetch<'_> {
                 Ok(entries) => entries,
                 Err(why) => {
                     tracing::info!(peer = source.member.name, next, %why, "cannot fetch history from this peer");
-                    (turn, failures) = (turn + 1, failures + 1);
+                    turn = turn + 1;
+                    failures = failures + 1;
                     if failures as usize >= ROUNDS as usize * sources.len() {
                         discard(collected.log).await;
                         return Err(peers(format!("{}: {why}", source.member.name)));
@@ -193,7 +196,8 @@ impl Fetch<'_> {
             self.progress.fetched(count);
             if logged_at.elapsed() >= LOG_INTERVAL {
                 logged_at = Instant::now();
-                let (done, all) = (collected.log.end() - start.index, self.end - start.index);
+                let done = collected.log.end() - start.index;
+                let all = self.end - start.index;
                 tracing::info!(peer = source.member.name, entries = done, of = all, "fetching history");
             }
         }

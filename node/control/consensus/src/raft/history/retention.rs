@@ -64,7 +64,8 @@ impl RetentionTask {
     /// If this node's disk fails.
     pub(in crate::raft) async fn run(self, cancel: CancellationToken) -> Result<(), StorageError> {
         let work = async {
-            let (mut peers, mut next_attempt) = (Peers::default(), Instant::now());
+            let mut peers = Peers::default();
+            let mut next_attempt = Instant::now();
             loop {
                 self.trim().await?;
                 // A failed snapshot stops the node, and one in progress lacks the new checkpoints.

@@ -33,7 +33,8 @@ pub(super) async fn run(node: RaftNode, join: Vec<String>) {
 }
 
 async fn check(node: &RaftNode, members: BTreeMap<NodeId, Member>, join: &[String]) -> Result<(), String> {
-    let (id, own) = (node.local().node_id, &node.local().member);
+    let id = node.local().node_id;
+    let own = &node.local().member;
     let has_moved = members.get(&id).is_some_and(|recorded| recorded.peer_address != own.peer_address);
     // A copy of the only member shares no peers with the original.
     if !has_moved || members.len() == 1 {

@@ -50,7 +50,10 @@ struct Followed {
 pub(super) async fn replace(node: &RaftNode, election: Duration) -> Result<(), Fatal<TypeConfig>> {
     let Some(first) = Followed::by(node) else { return Ok(()) };
     let raft = &node.inner.raft;
-    let (began, mut known, mut given, mut lasts) = (Instant::now(), None, first.vote, TURN);
+    let began = Instant::now();
+    let mut known = None;
+    let mut given = first.vote;
+    let mut lasts = TURN;
     let awaits_transfer = || node.inner.transfer_target.awaited_until(first.vote).is_some();
     for turn in 0.. {
         // A new leader counts only once a majority has responded to it. Until then it may still vote for another.
@@ -67,7 +70,8 @@ pub(super) async fn replace(node: &RaftNode, election: Duration) -> Result<(), F
         if vote() != given {
             // Give the current candidate time. If it fails, votes take longer than a turn here, so back off randomly to
             // avoid another collision.
-            (given, lasts) = (vote(), 2 * lasts);
+            given = vote();
+            lasts = 2 * lasts;
             pause = lasts * rand::rng().random_range(1..=first.turn.1 as u32);
         } else if leads_no_more(node, turn, &mut known).await?
             && is_my_turn(turn, first.turn)
@@ -118,7 +122,8 @@ impl Followed {
     fn by(node: &RaftNode) -> Option<Self> {
         let metrics = node.inner.raft.server_metrics();
         let metrics = metrics.borrow_watched();
-        let (vote, me) = (metrics.vote, metrics.id);
+        let vote = metrics.vote;
+        let me = metrics.id;
         let leader = vote.leader_id.voted_for;
         if !vote.committed || leader == me {
             return None;

@@ -104,14 +104,16 @@ async fn stand(node: &RaftNode, election: Duration) -> Result<(), Fatal<TypeConf
                     }
                     at = due(seen);
                     if let Some((position, heard)) = dead_leader::position(node).zip(heard) {
-                        let (silence, now) = (heard.elapsed(), Instant::now());
+                        let silence = heard.elapsed();
+                        let now = Instant::now();
                         at = now + next_attempt(at - now, silence, position, election);
                     }
                 }
             }
         }
         if let Some(next) = seen.next(server.borrow_and_update().vote) {
-            (seen, at) = (next, due(next));
+            seen = next;
+            at = due(next);
         }
     }
 }

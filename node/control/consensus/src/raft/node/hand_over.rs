@@ -88,7 +88,8 @@ impl RaftNode {
     /// Returns the new leader.
     async fn hand_over_to(&self, to: NodeId, deadline: Instant) -> Result<NodeId, String> {
         let mut server = self.inner.raft.server_metrics();
-        let (me, mut asked_in) = (self.local().node_id, None);
+        let me = self.local().node_id;
+        let mut asked_in = None;
         loop {
             let (leader, term) = {
                 let now = server.borrow_and_update();

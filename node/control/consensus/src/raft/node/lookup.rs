@@ -13,7 +13,8 @@ use super::describe::{DESCRIBE_TIMEOUT, Described};
 pub(in crate::raft) async fn describe_all(node: &RaftNode, names: &[String]) -> Vec<(String, Described)> {
     let resolved =
         join_all(names.iter().map(|name| timeout(DESCRIBE_TIMEOUT, lookup_host(name.clone())))).await;
-    let (mut outcomes, mut addresses) = (Vec::new(), BTreeSet::new());
+    let mut outcomes = Vec::new();
+    let mut addresses = BTreeSet::new();
     for (name, resolved) in names.iter().zip(resolved) {
         match resolved {
             Ok(Ok(found)) => addresses.extend(found.map(|address| address.to_string())),

@@ -145,7 +145,8 @@ impl RaftNode {
 
     /// Retries a change until it succeeds or fails permanently.
     pub(in crate::raft) async fn change(&self, change: Change, deadline: Instant) -> Changed {
-        let (mut in_flux_since, mut lost) = (Instant::now(), false);
+        let mut in_flux_since = Instant::now();
+        let mut lost = false;
         loop {
             let began = Instant::now();
             let attempted = self.attempt(&change, deadline, false).await;
@@ -405,7 +406,8 @@ impl RaftNode {
     /// Refuses to remove a voter if the remaining ones have no reachable majority. A removal takes effect on the leader as soon
     /// as it is written, needs that majority to commit, and cannot be undone.
     async fn check_majority_without(&self, removed: NodeId) -> Result<(), MembershipError> {
-        let (me, voters) = (self.inner.local.node_id, self.voters());
+        let me = self.inner.local.node_id;
+        let voters = self.voters();
         let left = self.members().into_iter().filter(|(id, _)| *id != removed && voters.contains(id));
         let asked = left.map(|(id, member)| async move {
             let is_there = id == me || self.describe_member(id, &member).await.is_ok();

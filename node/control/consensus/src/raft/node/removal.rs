@@ -74,7 +74,8 @@ mod tests {
     use super::*;
 
     fn response(membership_index: u64, member_ids: &[u64]) -> DescribeResponse {
-        let (cluster_id, member_ids) = ("c".to_owned(), member_ids.to_vec());
+        let cluster_id = "c".to_owned();
+        let member_ids = member_ids.to_vec();
         DescribeResponse { membership_index, member_ids, cluster_id, ..DescribeResponse::default() }
     }
 

@@ -89,7 +89,8 @@ pub(super) async fn run(
                     mark(Mark::SnapshotPostponed);
                     tracing::warn!(%why, "postponing a snapshot until there is enough disk space");
                 }
-                (postponed, not_before) = (true, Instant::now() + SPACE_INTERVAL);
+                postponed = true;
+                not_before = Instant::now() + SPACE_INTERVAL;
                 continue;
             }
             postponed = false;

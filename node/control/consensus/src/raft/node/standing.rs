@@ -68,7 +68,8 @@ impl RaftNode {
 /// Lets the node serve once it has applied its own addition, with or without a vote. It has then caught up with what the
 /// cluster had committed at that time.
 pub(super) async fn watch(node: RaftNode) {
-    let (mut memberships, id) = (node.replica().memberships(), node.local().node_id);
+    let mut memberships = node.replica().memberships();
+    let id = node.local().node_id;
     if memberships.wait_for(|applied| applied.get_node(&id).is_some()).await.is_ok() {
         node.inner.standing.send_modify(|now| now.added = true);
     }
