@@ -91,7 +91,8 @@ impl Budget {
         let exposed =
             charges.by_namespace.iter().filter(|(name, held)| name.is_some() || held.total > reserve);
         let (namespace, held) = exposed.max_by_key(|(_, held)| held.total)?;
-        let (namespace, oldest) = (namespace.clone(), *held.by_ticket.first_key_value()?.0);
+        let namespace = namespace.clone();
+        let oldest = *held.by_ticket.first_key_value()?.0;
         charges.remove(namespace, oldest)
     }
 

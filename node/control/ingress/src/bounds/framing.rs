@@ -95,7 +95,8 @@ pub(super) mod tests {
 
     /// The messages that come out if `bytes` arrive in pieces of `step` bytes, and whether the body is valid.
     fn reassembled(bytes: &[u8], step: usize) -> (Vec<u8>, bool) {
-        let (mut messages, mut taken) = (Messages::new(100), Vec::new());
+        let mut messages = Messages::new(100);
+        let mut taken = Vec::new();
         let valid = bytes.chunks(step).all(|piece| {
             let pushed = messages.push(piece);
             taken.extend(messages.take());

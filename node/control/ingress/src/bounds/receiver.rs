@@ -70,12 +70,15 @@ impl Receiver {
     /// Ends the body. The handler gets the complete messages, and then `error`.
     fn fail(&mut self, error: Status) {
         self.messages.discard_partial();
-        (self.source, self.error) = (None, Some(error));
+        self.source = None;
+        self.error = Some(error);
     }
 
     /// Ends the body and frees everything. The handler gets `error` next.
     pub(super) fn abort(&mut self, error: Option<Status>) {
-        (self.source, self.messages, self.error) = (None, Messages::new(0), error);
+        self.source = None;
+        self.messages = Messages::new(0);
+        self.error = error;
     }
 
     /// Removes what the handler gets next: complete messages, or the error that follows them.

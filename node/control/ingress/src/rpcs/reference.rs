@@ -98,17 +98,16 @@ fn service(page: &mut String, comments: &Comments, service: &ServiceDescriptor) 
         let rpc = super::find(&format!("/{}/{}", service.full_name(), method.name())).unwrap();
         let rule = rpc.rule.unwrap();
         let side = |streams, name: &str| format!("{}{}", if streams { "stream of " } else { "" }, link(name));
-        let (request, response) = (
-            side(rpc.client_streaming, method.input().full_name()),
-            side(rpc.server_streaming, method.output().full_name()),
-        );
+        let request = side(rpc.client_streaming, method.input().full_name());
+        let response = side(rpc.server_streaming, method.output().full_name());
         let callers = rule.callers.iter().copied().map(roles).collect::<Vec<_>>().join(", ");
         let limit = if rule.limit == Limit::Other {
             String::new()
         } else {
             format!("{:?}", rule.limit).to_lowercase()
         };
-        let (name, text) = (method.name(), comments.at(method.path()));
+        let name = method.name();
+        let text = comments.at(method.path());
         writeln!(page, "| `{name}` | {request} | {response} | {callers} | {limit} | {text} |").unwrap();
     }
 }
@@ -163,8 +162,8 @@ fn reference() -> String {
 
 #[test]
 fn the_grpc_reference_is_current() {
-    let (path, page) =
-        (Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../docs/reference/grpc.md"), reference());
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../docs/reference/grpc.md");
+    let page = reference();
     if std::env::var_os(UPDATE).is_some() {
         fs::write(&path, &page).unwrap();
     }
