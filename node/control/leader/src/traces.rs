@@ -111,7 +111,8 @@ mod tests {
     fn a_trace_covers_one_generation_and_is_forgotten() {
         let parent = TraceContext::parse("00-0af7651916cd43dd8448eb211c80319c-00f067aa0ba902b7-01").unwrap();
         let id = |number: usize| SandboxId::Fast((number as u128).to_be_bytes());
-        let (mut starts, now) = (Starts::default(), Instant::now());
+        let mut starts = Starts::default();
+        let now = Instant::now();
         for number in 0..=MAX_STARTS {
             starts.remember(&id(number), parent, now);
             starts.remember(&id(number), parent, now);

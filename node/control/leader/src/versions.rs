@@ -65,7 +65,8 @@ enum Survey {
 }
 
 async fn survey(raft: &RaftNode) -> Survey {
-    let (this, own) = (raft.local().node_id, raft.local().reads_version);
+    let this = raft.local().node_id;
+    let own = raft.local().reads_version;
     let version = raft.replica().look(|view| view.state.cluster().map(|cluster| cluster.version));
     let Some(current) = version.filter(|version| *version < own) else {
         return Survey::Nothing;

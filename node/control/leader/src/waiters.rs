@@ -113,7 +113,9 @@ mod tests {
         let waiters = Waiters::default();
         let looks = Arc::new(Mutex::new(0));
         let wait = {
-            let (waiters, web, looks) = (waiters.clone(), web.clone(), Arc::clone(&looks));
+            let waiters = waiters.clone();
+            let web = web.clone();
+            let looks = Arc::clone(&looks);
             let deadline = Instant::now() + Duration::from_secs(60);
             tokio::spawn(async move {
                 let gone = |view: &View| {
@@ -142,7 +144,8 @@ mod tests {
         let (web, _) = world.create_strong("web");
         let (publisher, replica) = Publisher::new();
         publish(&world, &publisher);
-        let (waiters, deadline) = (Waiters::default(), Instant::now() + Duration::from_secs(1));
+        let waiters = Waiters::default();
+        let deadline = Instant::now() + Duration::from_secs(1);
         let found = waiters.until(&web, &replica, deadline, |_| None::<()>).await;
         assert!(found.is_none());
         assert!(waiters.by_id.lock().is_empty());

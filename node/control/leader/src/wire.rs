@@ -76,7 +76,8 @@ pub fn egress_rules(rules: &EgressRules) -> v1::EgressRules {
 
 /// Identifies the header rules of a sandbox, in their order, and the versions of their secrets.
 pub fn egress_sources(state: &State, spec: &SandboxSpec) -> v1::EgressSources {
-    let (namespace, headers) = (&spec.name.namespace, &spec.template.options().egress_options().headers);
+    let namespace = &spec.name.namespace;
+    let headers = &spec.template.options().egress_options().headers;
     let digest = |rule: &str| {
         let hash = aws_lc_rs::digest::digest(&aws_lc_rs::digest::SHA256, rule.as_bytes());
         hash.as_ref().first_chunk().copied().map_or(0, u64::from_be_bytes)
@@ -93,7 +94,8 @@ pub fn egress_sources(state: &State, spec: &SandboxSpec) -> v1::EgressSources {
 
 /// Encodes the options that are fields of [`v1::SandboxOptions`]. `None` if none of them is set.
 pub fn wire_options(options: &SandboxOptions) -> Option<Box<v1::SandboxOptions>> {
-    let (expiry, egress) = (options.on_expiry, options.egress_options());
+    let expiry = options.on_expiry;
+    let egress = options.egress_options();
     let action = |policy: ExpiryPolicy| {
         if policy.action == IdleAction::Stop { v1::ExpiryAction::Stop } else { v1::ExpiryAction::Suspend }
     };

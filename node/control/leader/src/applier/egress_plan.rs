@@ -35,14 +35,17 @@ impl Planner {
 
     /// The plan of a sandbox. If this node cannot decrypt a part of it, its digest is not the one that the state wants.
     pub(super) fn plan(&mut self, state: &State, id: &SandboxId, spec: &SandboxSpec) -> v1::EgressPlan {
-        let (namespace, options) = (&spec.name.namespace, spec.template.options());
-        let (egress, wanted) = (options.egress_options(), state.egress_digest(namespace, &spec.template));
+        let namespace = &spec.name.namespace;
+        let options = spec.template.options();
+        let egress = options.egress_options();
+        let wanted = state.egress_digest(namespace, &spec.template);
         let mut servers: BTreeMap<_, Vec<HeaderRule>> = BTreeMap::new();
         for rule in egress.headers.iter().filter_map(|header| header.rule.parse::<HeaderRule>().ok()) {
             servers.entry((rule.host.to_string(), rule.port)).or_default().push(rule);
         }
         let authority = state.authority_of(id).filter(|_| egress.intercept);
-        let (mut hosts, mut digest) = (Vec::new(), wanted);
+        let mut hosts = Vec::new();
+        let mut digest = wanted;
         for ((name, port), rules) in servers {
             let mut host = v1::InterceptedHost { name, port: port.into(), ..v1::InterceptedHost::default() };
             match self.fill(state, authority, namespace, &rules, &mut host) {
@@ -74,7 +77,8 @@ impl Planner {
     ) -> Result<(), Unavailable> {
         let Issued { certificate, key } =
             self.certificate(authority, &host.name).map_err(Unavailable::Unreadable)?;
-        (host.certificate, host.key) = (certificate, key);
+        host.certificate = certificate;
+        host.key = key;
         let value = |name: &str| match state.secret(namespace, name) {
             Some(secret) => self.secrets.open_named(secret).map_err(Unavailable::Unreadable),
             None => Err(Unavailable::Deleted(format!(
@@ -118,8 +122,9 @@ mod tests {
 
     #[test]
     fn a_plan_has_the_values_of_secrets_or_says_why_not() {
-        let (mut world, secrets, namespace) =
-            (World::with_agent(), Secrets::with_keys(&[1]), Label::default_name());
+        let mut world = World::with_agent();
+        let secrets = Secrets::with_keys(&[1]);
+        let namespace = Label::default_name();
         world.run(Command::UpgradeCluster { version: CLUSTER_VERSION }, Actor::Leader);
         run(&mut world, EgressCommand::SetAuthority(secrets.new_authority().unwrap()));
         let new = NewSecret {

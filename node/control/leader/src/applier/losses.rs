@@ -59,7 +59,8 @@ pub async fn run(
 ) {
     let mut ticks = interval(LOOK);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let (mut heard, mut recovery) = (LastHeard::default(), Recovery::default());
+    let mut heard = LastHeard::default();
+    let mut recovery = Recovery::default();
     let mut last_look = Instant::now();
     let mut looked_in = None;
     let mut counts_from = Instant::now();
@@ -82,7 +83,8 @@ pub async fn run(
             sessions.interrupt_listening();
         }
         if leadership != looked_in || was_deaf {
-            (heard, recovery) = (LastHeard::default(), Recovery::default());
+            heard = LastHeard::default();
+            recovery = Recovery::default();
             looked_in = leadership;
             counts_from = now;
         }

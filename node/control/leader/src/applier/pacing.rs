@@ -63,7 +63,8 @@ mod tests {
 
     #[test]
     fn the_first_round_is_immediate_and_later_ones_are_bounded() {
-        let (mut pacing, now) = (Pacing::default(), Instant::now());
+        let mut pacing = Pacing::default();
+        let now = Instant::now();
         let mut round = |starts, at| {
             pacing.starts.extend(vec![("a".parse().unwrap(), SandboxId::Fast([0; 16])); starts]);
             (pacing.take_due(at).len(), pacing.due())

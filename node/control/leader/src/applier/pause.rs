@@ -63,7 +63,8 @@ mod tests {
 
     #[test]
     fn a_pause_is_logged_at_the_start_every_minute_and_at_the_end() {
-        let (mut pause, start) = (Pause::default(), Instant::now());
+        let mut pause = Pause::default();
+        let start = Instant::now();
         let agents = |count: usize| (0..count).map(|i| format!("a{i:02}").parse().unwrap()).collect();
         let mut logged_at = Vec::new();
         for (second, count) in [(0, 0), (1, 3), (30, 4), (61, 4), (62, 4), (90, 0), (91, 0), (92, 2)] {

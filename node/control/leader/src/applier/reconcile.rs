@@ -239,13 +239,16 @@ fn reconcile_held(
         Some(Actual::Running { endpoints, lease_revision }) => {
             let confirms = *lease_revision == status.lease_revision && status.lease != status.wanted_lease();
             let known = status.phase == Phase::Running && *status.endpoints == **endpoints && !confirms;
-            let (endpoints, lease_revision) = (endpoints.clone(), *lease_revision);
+            let endpoints = endpoints.clone();
+            let lease_revision = *lease_revision;
             let running = ReportedState::Running { endpoints, lease_revision };
             (!known).then_some(Step::Report(generation, running))
         }
         Some(Actual::Exited { exit_code, reason, expired, lease_over }) => {
-            let (exit_code, reason) = (*exit_code, reason.clone());
-            let (expired, lease_over) = (*expired, *lease_over);
+            let exit_code = *exit_code;
+            let reason = reason.clone();
+            let expired = *expired;
+            let lease_over = *lease_over;
             let exited = ReportedState::Exited { exit_code, reason, expired, lease_over };
             Some(Step::Report(generation, exited))
         }

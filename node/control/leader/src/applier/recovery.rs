@@ -39,7 +39,8 @@ impl Recovery {
         now: Instant,
     ) -> Vec<(SandboxId, Generation)> {
         let paused = state.recovery_paused();
-        let (mut waiting_agents, mut waiting) = (BTreeSet::new(), 0);
+        let mut waiting_agents = BTreeSet::new();
+        let mut waiting = 0;
         let mut failed = BTreeMap::new();
         let mut due = Vec::new();
         for sandbox in state.recoverable().filter(|sandbox| !state.is_held_back(sandbox)) {

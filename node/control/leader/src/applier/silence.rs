@@ -25,7 +25,8 @@ impl LastHeard {
         let mut known = std::mem::take(&mut self.0).into_iter().peekable();
         let mut open = sessions.last_heard().into_iter().peekable();
         let heard = state.agents().map(|agent| {
-            let (id, incarnation) = (&agent.spec.agent_id, agent.spec.incarnation);
+            let id = &agent.spec.agent_id;
+            let incarnation = agent.spec.incarnation;
             let before = seek(&mut known, id, incarnation).unwrap_or(now);
             let last = seek(&mut open, id, incarnation).map_or(before, |heard| heard.max(before));
             (id.clone(), (incarnation, last))

@@ -27,7 +27,8 @@ pub(super) fn create_command(
     secret_envs: BTreeMap<String, String>,
     restore: Option<v1::SavedMemory>,
 ) -> v1::CreateCommand {
-    let (spec, lifecycle) = (&sandbox.spec, &sandbox.spec.lifecycle);
+    let spec = &sandbox.spec;
+    let lifecycle = &sandbox.spec.lifecycle;
     let (network, host_ports) =
         sandbox.allocation(generation).map(|held| allocated(&held.connection)).unwrap_or_default();
     v1::CreateCommand {
@@ -199,7 +200,9 @@ fn actual(report: &v1::SandboxReport) -> Result<Option<Actual>, String> {
             Some(Actual::Ended(ReportedState::OutOfMemory { exit_code: report.exit_code, reason: reason() }))
         }
         v1::SandboxState::Exited => {
-            let (exit_code, expired, lease_over) = (report.exit_code, report.expired, report.lease_over);
+            let exit_code = report.exit_code;
+            let expired = report.expired;
+            let lease_over = report.lease_over;
             Some(Actual::Exited { exit_code, reason: reason(), expired, lease_over })
         }
         v1::SandboxState::Failed => Some(Actual::Failed { reason: reason(), elsewhere: report.elsewhere }),

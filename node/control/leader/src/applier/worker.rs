@@ -475,7 +475,8 @@ impl Worker {
             (Some(sandbox), Some((generation, actual @ (Actual::Creating | Actual::Running { .. }))))
                 if *generation == sandbox.status.generation && !state.is_held_back(sandbox) =>
             {
-                let (generation, runs) = (*generation, *actual != Actual::Creating);
+                let generation = *generation;
+                let runs = *actual != Actual::Creating;
                 let egress = self.wanted_egress(state, sandbox);
                 self.send_update(state, sandbox, self.wanted_settings(sandbox, generation, egress));
                 if runs && !(self.activity.has_terms(sandbox) && self.has_egress(sandbox, egress)) {

@@ -46,7 +46,8 @@ impl Forwarder for CommandForwarder {
         requests: Streaming<ForwardRequest>,
     ) -> BoxStream<'static, Result<ForwardResponse, Status>> {
         let (answers, receiver) = mpsc::channel(ANSWERS);
-        let (queue, stop) = (self.queue.clone(), self.stop.clone());
+        let queue = self.queue.clone();
+        let stop = self.stop.clone();
         self.tasks.spawn(async move {
             tokio::select! {
                 () = stop.cancelled() => {}

@@ -56,7 +56,8 @@ pub(super) struct Link {
 impl Link {
     pub(super) fn new(peers: Arc<Peers>, stop: CancellationToken, tasks: TaskTracker) -> Self {
         let new_work = Semaphore::new(MAX_QUEUED_NEW_WORK);
-        let (reserve, reserve_shares) = (Semaphore::new(QUIET_RESERVE), Shares::new(QUIET_BACKLOG));
+        let reserve = Semaphore::new(QUIET_RESERVE);
+        let reserve_shares = Shares::new(QUIET_BACKLOG);
         Self { peers, stop, tasks, current: Mutex::new(None), new_work, reserve, reserve_shares }
     }
 
@@ -110,7 +111,8 @@ impl Link {
             return sender.clone();
         }
         let (sender, receiver) = mpsc::channel(MAX_QUEUED_COMMANDS);
-        let (peers, member) = (Arc::clone(&self.peers), member.clone());
+        let peers = Arc::clone(&self.peers);
+        let member = member.clone();
         *current = Some((leader, member.peer_address.clone(), sender.clone()));
         let stop = self.stop.clone();
         self.tasks.spawn(async move {
@@ -209,7 +211,8 @@ mod tests {
         // The leader accepts but never responds, so all commands wait for the stream.
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let member = Member { peer_address: listener.local_addr().unwrap().to_string(), ..Member::default() };
-        let (stop, tasks) = (CancellationToken::new(), TaskTracker::new());
+        let stop = CancellationToken::new();
+        let tasks = TaskTracker::new();
         let local = Arc::new(LocalNode::new(1, Member::default(), 0, None));
         let link = Link::new(Arc::new(Peers::new(local)), stop.clone(), tasks.clone());
         let create =
@@ -248,13 +251,16 @@ mod tests {
                 drop(caller);
             }
         });
-        let (stop, tasks) = (CancellationToken::new(), TaskTracker::new());
+        let stop = CancellationToken::new();
+        let tasks = TaskTracker::new();
         let local = Arc::new(LocalNode::new(1, Member::default(), 0, None));
         let link = Arc::new(Link::new(Arc::new(Peers::new(local)), stop.clone(), tasks.clone()));
         let request = Arc::new(Request { actor: Actor::Leader, id: None, command: Command::Housekeeping });
         let began = Instant::now();
         let callers = (0..64).map(|number| {
-            let (link, member, request) = (Arc::clone(&link), member.clone(), Arc::clone(&request));
+            let link = Arc::clone(&link);
+            let member = member.clone();
+            let request = Arc::clone(&request);
             async move {
                 // Stagger the commands.
                 sleep(Duration::from_micros(300 * number)).await;

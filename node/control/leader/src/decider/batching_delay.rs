@@ -69,7 +69,8 @@ mod tests {
     const RUNS: ReportedState = ReportedState::Running { endpoints: Vec::new(), lease_revision: 0 };
 
     async fn report(sandbox_id: SandboxId, state: ReportedState) -> Vec<Queued> {
-        let (agent, incarnation) = ("a".parse().unwrap(), Incarnation::default());
+        let agent = "a".parse().unwrap();
+        let incarnation = Incarnation::default();
         let command = Command::Report(Report { agent, incarnation, sandbox_id, generation: 1, state });
         let (sender, mut queue) = queue();
         drop(sender.push(Request { actor: Actor::Leader, id: None, command }, Instant::now(), None).unwrap());
@@ -79,7 +80,8 @@ mod tests {
     #[tokio::test]
     async fn an_urgent_report_flushes_delayed_reports() {
         for (id, state) in [(SandboxId::Strong(Uuid::nil()), RUNS), (FAST, ReportedState::Absent)] {
-            let (mut batching_delay, now) = (BatchingDelay::default(), Instant::now());
+            let mut batching_delay = BatchingDelay::default();
+            let now = Instant::now();
             batching_delay.answered(now, Duration::ZERO);
             assert!(batching_delay.with(report(FAST, RUNS).await, now).is_none());
             let all = batching_delay.with(report(id, state).await, now).unwrap();
@@ -91,7 +93,8 @@ mod tests {
     #[tokio::test]
     async fn the_delay_follows_slow_commits_up_to_a_limit() {
         for (commit_time, delay) in [(2 * DELAY, 2 * DELAY), (Duration::from_secs(1), LONGEST_DELAY)] {
-            let (mut batching_delay, now) = (BatchingDelay::default(), Instant::now());
+            let mut batching_delay = BatchingDelay::default();
+            let now = Instant::now();
             batching_delay.answered(now, commit_time);
             assert!(batching_delay.with(report(FAST, RUNS).await, now).is_none());
             assert_eq!(batching_delay.due(), Some(now + delay));
@@ -100,7 +103,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_bounded_number_of_reports_is_delayed_after_a_response() {
-        let (mut batching_delay, now) = (BatchingDelay::default(), Instant::now());
+        let mut batching_delay = BatchingDelay::default();
+        let now = Instant::now();
         assert!(batching_delay.with(report(FAST, RUNS).await, now).is_some());
         batching_delay.answered(now, Duration::ZERO);
         assert!(batching_delay.with(report(FAST, RUNS).await, now + DELAY).is_some());

@@ -78,7 +78,8 @@ mod tests {
     #[test]
     fn further_commands_do_not_extend_the_wait() {
         for (commands, longest) in [(20, 20 * WAIT_PER_COMMAND), (2_000, LONGEST_WAIT)] {
-            let (mut gathering, now) = (after_entries_of(commands), Instant::now());
+            let mut gathering = after_entries_of(commands);
+            let now = Instant::now();
             assert!(gathering.waits(1, true, now));
             assert!(gathering.waits(2, true, now + longest / 2));
             assert!(!gathering.waits(3, true, now + longest));

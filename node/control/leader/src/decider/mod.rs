@@ -332,7 +332,8 @@ impl Decider {
             let mut batch = Batch::default();
             let mut context = self.knowledge.decision_context();
             let low = self.disk.refusal();
-            let (mut paused, mut work) = (begun, 0);
+            let mut paused = begun;
+            let mut work = 0;
             while !draft.is_full()
                 && let Some(queued) = commands.next()
             {
@@ -348,7 +349,8 @@ impl Decider {
                     queued.give_up("it is based on observations from another leader term");
                     continue;
                 }
-                let (before, span) = (draft.len(), spans::decide(&queued));
+                let before = draft.len();
+                let span = spans::decide(&queued);
                 let decided = catch_unwind(AssertUnwindSafe(|| match &low {
                     Some(low) if queued.request.command.is_new_work() => draft
                         .decide_without_events(&queued.request, &mut context)
@@ -405,7 +407,8 @@ impl Decider {
             }
         };
         self.unanswered += batch.len();
-        let (metrics, proposed) = (Arc::clone(&self.metrics), Instant::now());
+        let metrics = Arc::clone(&self.metrics);
+        let proposed = Instant::now();
         self.in_flight.push_back(Box::pin(async move {
             let fate = fate.await;
             metrics.commit_seconds.observe(batch.commit_time.insert(proposed.elapsed()).as_secs_f64());
@@ -418,7 +421,8 @@ impl Decider {
 /// Handles a panic, which leaves the working copy inconsistent. The rest of the batch must be decided again.
 fn panicked(culprit: Queued, others: Batch, not_begun: impl Iterator<Item = Queued>) -> Undecided {
     // Do not log the command: its environment may hold secrets.
-    let (actor, id) = (&culprit.request.actor, &culprit.request.id);
+    let actor = &culprit.request.actor;
+    let id = &culprit.request.id;
     error!(%actor, ?id, "bug: the decider panicked on a command; rejecting the command");
     let _ = culprit.reply.send(Ok(Err(Refusal::Panicked)));
     let void = Undecided("the decider panicked on another command".into());

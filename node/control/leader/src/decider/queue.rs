@@ -164,7 +164,8 @@ impl Waiting {
             self.wanted = Some(ENOUGH as usize);
             return Err(Wait::Gathering);
         }
-        let (mut taken, mut bytes) = (Vec::new(), 0);
+        let mut taken = Vec::new();
+        let mut bytes = 0;
         while taken.len() < most
             && bytes < most_bytes
             && let Some(next) = self.pop(limit)
@@ -214,20 +215,25 @@ impl QueueSender {
         term: Option<Term>,
     ) -> Result<oneshot::Receiver<Answer>, Full> {
         let request = request.into();
-        let (bytes, is_new_work) = (weight_of(&request), request.command.is_new_work());
-        let (mut most, mut most_bytes) = (MAX_QUEUED_COMMANDS, MAX_QUEUED_BYTES);
+        let bytes = weight_of(&request);
+        let is_new_work = request.command.is_new_work();
+        let mut most = MAX_QUEUED_COMMANDS;
+        let mut most_bytes = MAX_QUEUED_BYTES;
         if is_new_work {
-            (most, most_bytes) = (MAX_QUEUED_NEW_WORK, most_bytes - most_bytes / RESERVED);
+            most = MAX_QUEUED_NEW_WORK;
+            most_bytes = most_bytes - most_bytes / RESERVED;
         }
         let user = request.actor.principal().filter(|principal| principal.role == Role::User);
         if user.is_some() {
             // Even users' terminates stop below the limit for new work, which leaves room for operators.
-            (most, most_bytes) = (most - most / 4, most_bytes - most_bytes / 4);
+            most = most - most / 4;
+            most_bytes = most_bytes - most_bytes / 4;
         }
         let namespace =
             user.and_then(|user| user.namespace.as_ref()).filter(|_| !request.command.is_release());
         let share = namespace.map(|namespace| self.shares.take(namespace, bytes).ok_or(Full)).transpose()?;
-        let (tenant, work) = (tenant_of(&request).cloned(), work_of(&request.command, bytes));
+        let tenant = tenant_of(&request).cloned();
+        let work = work_of(&request.command, bytes);
         let (reply, answer) = oneshot::channel();
         let trace = Span::current().context();
         let is_internal = is_internal(&request);
@@ -453,7 +459,8 @@ mod tests {
     async fn commands_gather_for_a_bounded_time_unless_a_quiet_namespace_waits() {
         // The test's own thread is working whenever the queue checks it.
         let (sender, queue) = queue();
-        let (mut queue, create) = (queue.fed_by(&Handle::current()), create_in("a", client()));
+        let mut queue = queue.fed_by(&Handle::current());
+        let create = create_in("a", client());
         for (pushed, taken) in [(1, 1), (200, 200), (255, 0), (1, 256), (3, 0)] {
             push(&sender, &create, pushed);
             assert_eq!(take(&mut queue, 0).len(), taken);

@@ -82,12 +82,14 @@ impl<T> Turns<T> {
     /// Also forgets idle namespaces.
     pub(super) fn contention(&mut self, now: Instant) -> Option<u64> {
         let turn = self.turn();
-        let (mut any_busy, mut any_quiet) = (false, false);
+        let mut any_busy = false;
+        let mut any_quiet = false;
         self.lanes.retain(|_, lane| {
             if lane.end > self.clock + turn {
                 lane.busy_until = now + RECENT;
             }
-            let (busy, active) = (now < lane.busy_until, now < lane.active_until);
+            let busy = now < lane.busy_until;
+            let active = now < lane.active_until;
             any_busy |= busy;
             any_quiet |= active && !busy;
             busy || active || lane.end > self.clock
@@ -128,7 +130,8 @@ mod tests {
 
     #[test]
     fn namespaces_take_turns_by_work_and_each_keeps_its_order() {
-        let (mut turns, now) = (Turns::default(), Instant::now());
+        let mut turns = Turns::default();
+        let now = Instant::now();
         push(&mut turns, "a", 2, 3, now);
         push(&mut turns, "b", 5, 1, now);
         assert_eq!(take(&mut turns, now), ["a0", "b0", "b1", "b2", "a1", "b3", "b4"]);
@@ -136,7 +139,8 @@ mod tests {
 
     #[test]
     fn an_idle_namespace_saves_no_credit() {
-        let (mut turns, now) = (Turns::default(), Instant::now());
+        let mut turns = Turns::default();
+        let now = Instant::now();
         push(&mut turns, "a", 6, 1, now);
         for _ in 0..4 {
             turns.pop(None).unwrap();
@@ -147,7 +151,8 @@ mod tests {
 
     #[test]
     fn a_flood_is_limited_only_while_a_quiet_namespace_is_active() {
-        let (mut turns, now) = (Turns::default(), Instant::now());
+        let mut turns = Turns::default();
+        let now = Instant::now();
         push(&mut turns, "a", 100, 1, now);
         assert_eq!(turns.contention(now), None);
         push(&mut turns, "b", 100, 1, now);

@@ -212,7 +212,8 @@ mod tests {
 
     #[test]
     fn later_keys_only_decrypt() {
-        let (old, both) = (keys(&[1]), keys(&[2, 1]));
+        let old = keys(&[1]);
+        let both = keys(&[2, 1]);
         assert_eq!(both.open("team", "A", &old.seal("team", "1", "A", "value")).unwrap(), "value");
         let missing = OpenError::UnknownKey(both.first.id.clone());
         assert_eq!(old.open("team", "A", &both.seal("team", "1", "A", "value")), Err(missing));

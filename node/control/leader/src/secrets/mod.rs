@@ -134,7 +134,8 @@ impl Secrets {
     /// Decrypts all secrets of a sandbox. The error is the reason why it cannot start.
     pub fn open_all(&self, spec: &SandboxSpec) -> Result<BTreeMap<String, String>, String> {
         let Some(secrets) = &spec.template.secrets else { return Ok(BTreeMap::new()) };
-        let (keys, node) = (self.keys(), &self.node);
+        let keys = self.keys();
+        let node = &self.node;
         let add = "add it to the secrets key file of every control node, then restart the sandbox";
         let open = |(name, sealed): (&str, &str)| {
             let why = match keys.as_ref().map(|keys| keys.open(spec.name.namespace.as_str(), name, sealed)) {

@@ -114,7 +114,8 @@ mod tests {
 
     #[test]
     fn equal_values_of_different_requests_stay_indistinguishable() {
-        let (old, namespace) = (Secrets::with_keys(&[1]).keys().unwrap(), Label::default_name());
+        let old = Secrets::with_keys(&[1]).keys().unwrap();
+        let namespace = Label::default_name();
         let [first, copy, other] = ["1", "1", "2"].map(|request| {
             reseal(Purpose::Build(&namespace), &old.seal("default", request, BUILD_SECRETS, "hunter2"))
         });

@@ -81,7 +81,8 @@ mod tests {
 
     #[test]
     fn a_volume_wakes_only_its_current_subscribers() {
-        let (index, dirty) = (CopyIndex::default(), Arc::new(Dirty::default()));
+        let index = CopyIndex::default();
+        let dirty = Arc::new(Dirty::default());
         let wakes = |volume| {
             index.wake(VolumeId::from_u128(volume));
             dirty.take().now_or_never().is_some_and(|marked| !marked.volumes.is_empty())

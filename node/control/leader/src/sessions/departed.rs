@@ -39,7 +39,9 @@ mod tests {
 
     #[test]
     fn each_incarnation_has_its_own_last_heard_time() {
-        let (mut departed, agent, now) = (Departed::default(), "a".parse().unwrap(), Instant::now());
+        let mut departed = Departed::default();
+        let agent = "a".parse().unwrap();
+        let now = Instant::now();
         let life = |start| Incarnation { start, ..Incarnation::default() };
         departed.note(&agent, life(1), now);
         departed.note(&agent, life(2), now + Duration::from_secs(3));

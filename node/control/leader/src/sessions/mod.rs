@@ -200,7 +200,8 @@ impl Sessions {
     pub fn enter(&self, session: Arc<Session>, alive: Duration) -> Result<(), NotEntered> {
         let mut sessions = self.by_agent.lock();
         if let Some(old) = sessions.get(&session.spec.agent_id) {
-            let (was, is) = (old.spec.incarnation, session.spec.incarnation);
+            let was = old.spec.incarnation;
+            let is = session.spec.incarnation;
             let lives = old.is_alive(alive);
             if was.ledger != is.ledger && lives {
                 return Err(NotEntered::OtherLedger(Arc::clone(old)));

@@ -47,7 +47,8 @@ impl Pings {
             return None;
         }
         pending.last_id += 1;
-        let (id, (waiter, pong)) = (pending.last_id, oneshot::channel());
+        let id = pending.last_id;
+        let (waiter, pong) = oneshot::channel();
         pending.waiters.insert(id, waiter);
         Some((id, pong))
     }

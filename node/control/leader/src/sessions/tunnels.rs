@@ -131,7 +131,8 @@ impl Tunnels {
             namespace: claim.tenant().and_then(|name| name.parse().ok()),
         };
         self.expected.lock().insert(tunnel_id.clone(), expected);
-        let (for_operator, namespace) = (claim.is_operator(), claim.share().unwrap_or_default().to_owned());
+        let for_operator = claim.is_operator();
+        let namespace = claim.share().unwrap_or_default().to_owned();
         let open = v1::OpenTunnel {
             tunnel_id: tunnel_id.clone(),
             sandbox_id,

@@ -141,7 +141,8 @@ mod tests {
         for _ in 0..TURNS {
             taken.push(turns.clone().take(0).await);
         }
-        let (mut first, mut second) = (Box::pin(turns.clone().take(0)), Box::pin(turns.clone().take(0)));
+        let mut first = Box::pin(turns.clone().take(0));
+        let mut second = Box::pin(turns.clone().take(0));
         assert!(futures::poll!(&mut first).is_pending() && futures::poll!(&mut second).is_pending());
         assert_eq!(turns.waiting(), 2);
         assert!(futures::poll!(Box::pin(turns.clone().take_urgent())).is_ready(), "an urgent turn overtakes");

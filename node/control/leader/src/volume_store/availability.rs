@@ -49,7 +49,8 @@ impl StoreTasks {
                 Err(WaitError::Stopped) => return,
             };
             let Some((cluster, url)) = &current else { continue };
-            let (stores, mut was_available) = (self.open_addresses(url).await, true);
+            let stores = self.open_addresses(url).await;
+            let mut was_available = true;
             while replica.look(|view| needed(&view.state)) == current {
                 let result = find_marker(&stores, *cluster, url).await;
                 if was_available && let Err(error) = &result {

@@ -52,7 +52,8 @@ impl StoreTasks {
 
     /// Waits until a restore is confirmed, and returns once every blob that can be read is under this cluster's id.
     pub(super) async fn adopt_blobs(&self) {
-        let (replica, mut backoff) = (self.raft.replica(), Backoff::new(RETRY, RECHECK));
+        let replica = self.raft.replica();
+        let mut backoff = Backoff::new(RETRY, RECHECK);
         while replica.look(|view| view.state.cluster().is_some_and(|cluster| cluster.restored.is_some())) {
             let confirmed =
                 replica.wait_for(Instant::now() + RECHECK, |view| view.state.unconfirmed_restore().is_none());

@@ -25,7 +25,8 @@ pub(super) fn collectable(state: &State) -> Option<(Uuid, String)> {
 impl StoreTasks {
     /// Runs until it is dropped, which also cancels a collection.
     pub(super) async fn collect_periodically(&self, term: Term) {
-        let (replica, metrics) = (self.raft.replica(), &self.metrics.volumes);
+        let replica = self.raft.replica();
+        let metrics = &self.metrics.volumes;
         let mut delay = self.config.volume_gc_interval.min(FIRST_RUN);
         loop {
             sleep(std::mem::replace(&mut delay, self.config.volume_gc_interval)).await;

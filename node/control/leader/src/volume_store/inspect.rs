@@ -99,11 +99,13 @@ impl Inspector {
 
     /// Checks the current checkpoint of the volume or snapshot with this id.
     pub async fn inspect(&mut self, id: Uuid) -> Result<Finding, Failure> {
-        let (mut finding, mut checked) = (Finding::NoCheckpoint, None);
+        let mut finding = Finding::NoCheckpoint;
+        let mut checked = None;
         for _ in 0..ATTEMPTS {
             let state = self.raft.replica().state();
             let Some(reference) = state.reference(&id) else { return Ok(Finding::NoCheckpoint) };
-            let (checkpoint, damage) = (stored(reference.checkpoint), reference.damage.cloned());
+            let checkpoint = stored(reference.checkpoint);
+            let damage = reference.damage.cloned();
             let volume = reference.volume_name.to_string();
             drop(state);
             if checked.as_ref() == Some(&checkpoint) && (damage.is_some() || self.recorder.is_none()) {
@@ -122,7 +124,8 @@ impl Inspector {
                     )));
                 }
                 (Ok(()), Some(damage)) => {
-                    let (checkpoint, repair) = (checkpoint.name, damage.repair);
+                    let checkpoint = checkpoint.name;
+                    let repair = damage.repair;
                     self.record(VolumeCommand::FinishRepair { checkpoint, repair, replacement: None })
                         .await?;
                     finding = Finding::Damaged(damage.reason);
@@ -133,7 +136,8 @@ impl Inspector {
                     if damage.is_none() && self.recorder.is_some() {
                         mark(Mark::DamageFound);
                         error!(volume, checkpoint = checkpoint.name, reason, "a checkpoint is damaged");
-                        let (checkpoint, reason) = (checkpoint.name.clone(), reason.clone());
+                        let checkpoint = checkpoint.name.clone();
+                        let reason = reason.clone();
                         self.record(VolumeCommand::ReportDamage { checkpoint, reason }).await?;
                     }
                     finding = Finding::Damaged(reason);
@@ -214,7 +218,8 @@ impl Inspector {
     }
 
     async fn record_blob(&self, namespace: &Label, action: BlobAction) -> Result<(), Failure> {
-        let (namespace, action) = (namespace.clone(), CatalogAction::Blob(action));
+        let namespace = namespace.clone();
+        let action = CatalogAction::Blob(action);
         self.submit(Command::Catalog(Box::new(CatalogCommand { namespace, action }))).await
     }
 

@@ -30,7 +30,8 @@ impl StoreTasks {
     /// Runs until it is dropped or the node stops. A marker that was deleted is written again.
     pub(super) async fn keep_marked(&self) {
         let replica = self.raft.replica();
-        let (mut backoff, mut next_report) = (Backoff::new(FIRST_RETRY, MAX_RETRY), Instant::now());
+        let mut backoff = Backoff::new(FIRST_RETRY, MAX_RETRY);
+        let mut next_report = Instant::now();
         loop {
             let current = replica.look(|view| identity(&view.state));
             let mut delay = RECHECK;

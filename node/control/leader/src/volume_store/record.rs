@@ -17,7 +17,8 @@ impl StoreTasks {
     /// Returns once the state has this node's store, or at once if the node has none.
     pub(super) async fn record(&self, term: Term) {
         let Some(url) = &self.config.volume_store else { return };
-        let (replica, text) = (self.raft.replica(), url.to_string());
+        let replica = self.raft.replica();
+        let text = url.to_string();
         loop {
             let deadline = Instant::now() + DEADLINE;
             let upgraded = replica.wait_for(deadline, |view| view.state.cluster_version() >= VOLUMES_SINCE);

@@ -47,18 +47,21 @@ fn unix_time() -> Duration {
 impl StoreTasks {
     /// Runs until it is dropped.
     pub(super) async fn scrub_periodically(&self) {
-        let (replica, metrics) = (self.raft.replica(), &self.metrics.volumes);
-        let (interval, period) = (self.config.volume_gc_interval, self.config.volume_scrub_period);
+        let replica = self.raft.replica();
+        let metrics = &self.metrics.volumes;
+        let interval = self.config.volume_gc_interval;
+        let period = self.config.volume_scrub_period;
         let mut known = metrics.damage_found.get();
         let mut earliest = Instant::now();
-        let (mut from, mut due) =
-            (unix_time().saturating_sub(interval), Instant::now() + interval.min(FIRST_RUN));
+        let mut from = unix_time().saturating_sub(interval);
+        let mut due = Instant::now() + interval.min(FIRST_RUN);
         loop {
             while Instant::now() < if metrics.damage_found.get() == known { due } else { due.min(earliest) } {
                 sleep(POLL.min(due - Instant::now())).await;
             }
             known = metrics.damage_found.get();
-            let (now, mut delay) = (unix_time(), interval);
+            let now = unix_time();
+            let mut delay = interval;
             if !replica.look(|view| is_checkable(&view.state)) {
                 from = now;
             } else if let Err(error) =
@@ -71,12 +74,14 @@ impl StoreTasks {
                 metrics.verify_runs.inc();
                 from = now;
             }
-            (due, earliest) = (Instant::now() + delay, Instant::now() + FIRST_RUN);
+            due = Instant::now() + delay;
+            earliest = Instant::now() + FIRST_RUN;
         }
     }
 
     async fn scrub(&self, share: Share) -> Result<(), Failure> {
-        let (progress, reads) = (Progress::default(), move |pack| share.contains(pack));
+        let progress = Progress::default();
+        let reads = move |pack| share.contains(pack);
         let mut inspector =
             Inspector::open(&self.raft, &self.commands, Some(Actor::Leader), reads, &progress).await?;
         let state = self.raft.replica().state().without_requests();
@@ -114,7 +119,8 @@ mod tests {
 
     #[test]
     fn consecutive_runs_read_each_pack_once_in_a_period() {
-        let (period, mut from) = (Duration::from_secs(100), Duration::from_secs(1_700_000_093));
+        let period = Duration::from_secs(100);
+        let mut from = Duration::from_secs(1_700_000_093);
         let mut runs = Vec::new();
         for seconds in [10, 1, 59, 30] {
             let length = Duration::from_secs(seconds);

@@ -42,8 +42,9 @@ impl StoreTasks {
     /// Searches at once, so that the operator sees the result before any sandbox starts. Searches again after the
     /// confirmation, because the old cluster's agents may have finished uploads since.
     pub(super) async fn search_after_restore(&self, term: Term) {
-        let (replica, mut searched, mut backoff) =
-            (self.raft.replica(), None, Backoff::new(FIRST_RETRY, RECHECK));
+        let replica = self.raft.replica();
+        let mut searched = None;
+        let mut backoff = Backoff::new(FIRST_RETRY, RECHECK);
         loop {
             let state =
                 match replica.wait_for(Instant::now() + RECHECK, |view| stage(&view.state) != searched).await

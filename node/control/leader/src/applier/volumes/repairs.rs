@@ -20,7 +20,8 @@ pub(super) fn orders(state: &State, inventory: &Inventory) -> Vec<v1::RepairOrde
         return Vec::new();
     }
     // The copies by the volumes whose data they have had, and by the checkpoint that they match.
-    let (mut by_volume, mut by_name) = (HashMap::<Uuid, Vec<Uuid>>::new(), HashMap::new());
+    let mut by_volume = HashMap::<Uuid, Vec<Uuid>>::new();
+    let mut by_name = HashMap::new();
     for (copy, _) in inventory.copies.values() {
         let source = state.volume(&copy.volume).and_then(|volume| volume.snapshot.as_ref());
         for id in [copy.volume].into_iter().chain(source.map(|(snapshot, _)| *snapshot)) {
@@ -72,7 +73,9 @@ pub(super) fn proposals(state: &State, inventory: &Inventory) -> Vec<(Uuid, Volu
     });
     let repairs = inventory.repairs.iter().filter_map(|(name, repair, replacement)| {
         let id = state.awaiting_repair(name, *repair)?.id;
-        let (checkpoint, repair, replacement) = (name.clone(), *repair, replacement.clone());
+        let checkpoint = name.clone();
+        let repair = *repair;
+        let replacement = replacement.clone();
         Some((id, VolumeCommand::FinishRepair { checkpoint, repair, replacement }))
     });
     let faults = inventory.faults.iter().filter(|fault| state.is_affected_by(fault)).map(|fault| {

@@ -73,7 +73,8 @@ impl Worker {
         if has_volumes(sandbox) && self.volumes.is_none() {
             return Some(Capabilities::VOLUMES);
         }
-        let (template, capabilities) = (&sandbox.spec.template, self.session.spec.effective_capabilities());
+        let template = &sandbox.spec.template;
+        let capabilities = self.session.spec.effective_capabilities();
         let secrets = template.secrets.as_ref().map(|_| Capabilities::SECRETS);
         let of_options =
             || template.options.as_ref().and_then(|_| capabilities.missing_for_options(&template.shape()));

@@ -89,7 +89,9 @@ impl Worker {
         let stored = state.egress_authority().filter(|_| !self.resealing);
         let Some(resealed) = stored.and_then(|stored| self.secrets.reseal_authority(stored)) else { return };
         self.resealing = true;
-        let (commands, term, deadline) = (self.commands.clone(), self.term, Instant::now() + REPORT_DEADLINE);
+        let commands = self.commands.clone();
+        let term = self.term;
+        let deadline = Instant::now() + REPORT_DEADLINE;
         self.begin_task(async move {
             // The next heartbeat repeats it if it has failed.
             let _ = commands.submit_in_term(term, store(resealed), deadline).await;

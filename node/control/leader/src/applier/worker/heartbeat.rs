@@ -23,7 +23,8 @@ impl Worker {
             return;
         }
         self.confirming = true;
-        let (commands, term) = (self.commands.clone(), self.term);
+        let commands = self.commands.clone();
+        let term = self.term;
         self.begin_task(async move { Finished::Confirmed(number, commands.confirm_heartbeats(term).await) });
     }
 

@@ -54,7 +54,8 @@ impl Worker {
         if !self.leads(leads) {
             return Verdict::Fine;
         }
-        let (mut ids, mut proposed) = (BTreeSet::new(), false);
+        let mut ids = BTreeSet::new();
+        let mut proposed = false;
         for finished in all {
             match finished {
                 Finished::Registered(result) => {

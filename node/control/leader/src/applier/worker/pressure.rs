@@ -9,7 +9,8 @@ use super::{Finished, Worker};
 impl Worker {
     /// Submits the pressure of the registered agent, if the state has another.
     pub(super) fn report_pressure(&mut self, state: &State) {
-        let (spec, pressure) = (&self.session.spec, self.pressure);
+        let spec = &self.session.spec;
+        let pressure = self.pressure;
         let is_news =
             self.heartbeat > 0 && state.agent(&spec.agent_id).is_some_and(|agent| agent.pressure != pressure);
         if !is_news || self.reporting_pressure || state.cluster_version() < PRESSURE_SINCE {
@@ -19,7 +20,8 @@ impl Worker {
         let command =
             Command::ReportPressure { agent: spec.agent_id.clone(), incarnation: spec.incarnation, pressure };
         let request = Request { actor: Actor::Agent(spec.agent_id.clone()), id: None, command };
-        let (commands, term) = (self.commands.clone(), self.term);
+        let commands = self.commands.clone();
+        let term = self.term;
         self.begin_task(async move {
             let decided = commands.submit_in_term(term, request, Instant::now() + REPORT_DEADLINE).await;
             Finished::PressureReported(decided.is_ok())

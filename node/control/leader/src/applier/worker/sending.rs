@@ -69,7 +69,8 @@ impl Worker {
 
     /// Sends an update if the settings differ from those last sent.
     pub(super) fn send_update(&mut self, state: &State, sandbox: &Sandbox, settings: SentSettings) {
-        let (id, generation) = (&sandbox.id, settings.generation);
+        let id = &sandbox.id;
+        let generation = settings.generation;
         if self.settings.get(id) == Some(&settings) {
             return;
         }
@@ -80,7 +81,8 @@ impl Worker {
             return;
         };
         let sandbox_id = id.to_string();
-        let (expire_time, lease) = (settings.expire_time.map(|time| time.0), settings.lease);
+        let expire_time = settings.expire_time.map(|time| time.0);
+        let lease = settings.lease;
         let SuspensionTerms { frozen, idle_timeout_millis } = settings.suspension;
         let update = v1::UpdateCommand {
             sandbox_id,
@@ -120,7 +122,9 @@ impl Worker {
         if !self.reporting.insert(id.clone()) {
             return; // One is in flight. The next reconciliation sends the next.
         }
-        let (commands, term, id) = (self.commands.clone(), self.term, id.clone());
+        let commands = self.commands.clone();
+        let term = self.term;
+        let id = id.clone();
         let deadline = Instant::now() + REPORT_DEADLINE;
         let turn = self.backlog.turn();
         self.begin_task(async move {

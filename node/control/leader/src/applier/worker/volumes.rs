@@ -92,8 +92,13 @@ impl VolumeSync {
     pub(super) fn reset(&mut self) {
         self.inventory = Inventory::default();
         self.subscription.set(&BTreeSet::new());
-        (self.sent, self.reviewed_at, self.next_review, self.next_retry) = (None, None, None, None);
-        (self.dirty, self.is_incremental, self.wants_outbox) = (DirtyVolumes::All, false, false);
+        self.sent = None;
+        self.reviewed_at = None;
+        self.next_review = None;
+        self.next_retry = None;
+        self.dirty = DirtyVolumes::All;
+        self.is_incremental = false;
+        self.wants_outbox = false;
     }
 
     pub(super) fn wants_outbox(&self) -> bool {
@@ -174,7 +179,8 @@ impl Worker {
             return None;
         }
         ids.append(&mut volumes.salvaging);
-        let (sent, now) = (volumes.sent.as_mut()?, Instant::now());
+        let sent = volumes.sent.as_mut()?;
+        let now = Instant::now();
         let plan =
             plan(state, &self.session.spec.agent_id, &volumes.inventory, &ids, volumes.checkpoint_interval);
         let changed = plan.changes_from(&sent.plan, &ids)?;
@@ -215,7 +221,8 @@ impl Worker {
     }
 
     fn propose(&self, volumes: &mut VolumeSync, state: &State, mut ids: BTreeSet<VolumeId>) {
-        let (agent, now) = (&self.session.spec.agent_id, Instant::now());
+        let agent = &self.session.spec.agent_id;
+        let now = Instant::now();
         let wanted: HashMap<_, _> = proposals(state, agent, &volumes.inventory, &ids).into_iter().collect();
         ids.retain(|id| volumes.inventory.copies_of(*id).any(|(copy, _)| wanted.contains_key(&copy.id)));
         volumes.salvaging = ids;
@@ -233,7 +240,9 @@ impl Worker {
                 _ => Actor::Agent(agent.clone()),
             };
             let checked_in = volume_checks::is_due(state, &command).then(|| Box::new(state.clone()));
-            let (commands, stores, term) = (self.commands.clone(), self.stores.clone(), self.term);
+            let commands = self.commands.clone();
+            let stores = self.stores.clone();
+            let term = self.term;
             self.begin_task(async move {
                 if let Some(state) = checked_in
                     && let Err(error) = Box::pin(volume_checks::check(&stores, &state, &command)).await
