@@ -83,8 +83,10 @@ impl DiskSpace {
     /// # Errors
     /// If the file system cannot be queried.
     pub fn open(node: &str, data_dir: &Path, setting: Option<u64>) -> Result<Self, StorageError> {
-        let (node, data_dir) = (node.to_owned(), data_dir.to_owned());
-        let (usage, others) = (Mutex::default(), Mutex::default());
+        let node = node.to_owned();
+        let data_dir = data_dir.to_owned();
+        let usage = Mutex::default();
+        let others = Mutex::default();
         let space = Self { inner: Arc::new(Inner { node, data_dir, setting, usage, others }) };
         space.look().map_err(failed("check the free space of", &space.inner.data_dir))?;
         Ok(space)

@@ -46,7 +46,9 @@ impl Assembler {
         if header.part + 1 == header.count {
             each(block::decode_entry(header.first, bytes.freeze())?);
         } else {
-            let (index, count, next) = (header.first, header.count, header.part + 1);
+            let index = header.first;
+            let count = header.count;
+            let next = header.part + 1;
             self.parts = Some(Parts { index, count, next, bytes });
         }
         Ok(block.header)

@@ -259,7 +259,10 @@ pub(super) fn decode_header(key: &[u8], value: &[u8]) -> Result<Header, BlockErr
         1 => Kind::Part,
         kind => return Err(format!("it has unknown kind {kind}").into()),
     };
-    let (count, first, part, flags) = (u16_at(6), u64_at(12), u16_at(20), header[FLAGS_AT]);
+    let count = u16_at(6);
+    let first = u64_at(12);
+    let part = u16_at(20);
+    let flags = header[FLAGS_AT];
     if parse_key(key) != Some((first, part)) {
         return Err(format!("it contains the block of entry {first} part {part}").into());
     }

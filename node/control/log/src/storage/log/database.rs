@@ -47,14 +47,16 @@ impl Want {
 
     /// Adds the next entry. Terms never decrease along a log, so a decrease means that a truncation was lost.
     pub(super) fn take(&mut self, entry: LogEntry, out: &mut Vec<LogEntry>) -> Result<(), BlockError> {
-        let (index, term) = (entry.log_id.index, entry.log_id.leader_id.term);
+        let index = entry.log_id.index;
+        let term = entry.log_id.leader_id.term;
         if term < self.term {
             let before = self.term;
             return Err(BlockError::Corrupt(format!(
                 "entry {index} has term {term}, but the previous entry has term {before}"
             )));
         }
-        (self.next, self.term) = (index + 1, term);
+        self.next = index + 1;
+        self.term = term;
         self.left = self.left.saturating_sub(block::weight(&entry));
         out.push(entry);
         Ok(())

@@ -91,10 +91,12 @@ impl Databases {
     /// Lists the databases in `root` without opening them.
     pub(super) fn scan(root: &Path, hooks: Hooks, counters: Arc<Counters>) -> Result<Found, StorageError> {
         create_directory(root)?;
-        let (mut slots, mut leftovers) = (Slots::default(), Vec::new());
+        let mut slots = Slots::default();
+        let mut leftovers = Vec::new();
         for entry in fs::read_dir(root).map_err(failed("list", root))? {
             let entry = entry.map_err(failed("list", root))?;
-            let (name, dir) = (entry.file_name().to_string_lossy().into_owned(), entry.path());
+            let name = entry.file_name().to_string_lossy().into_owned();
+            let dir = entry.path();
             if name == FETCHING {
                 // Rename it, because the name may be reused before the reaper deletes it.
                 let to = root.join(format!("{REMOVED_PREFIX}{FETCHING}-{}", rand::random::<u32>()));
@@ -156,7 +158,8 @@ impl Databases {
     pub(super) fn first_within(&self, bytes: u64, upto: u64) -> Result<Option<u64>, StorageError> {
         let mut slots = self.slots.lock();
         let newest = slots.by_first.last_key_value().map(|(first, _)| *first);
-        let (mut within, mut left) = (None, bytes);
+        let mut within = None;
+        let mut left = bytes;
         for (first, slot) in slots.by_first.range_mut(..=upto).rev() {
             let length = match slot.bytes {
                 Some(length) => length,
@@ -168,7 +171,8 @@ impl Databases {
             if within.is_some() && length > left {
                 return Ok(within);
             }
-            (within, left) = (Some(*first), left.saturating_sub(length));
+            within = Some(*first);
+            left = left.saturating_sub(length);
         }
         Ok(None)
     }
@@ -311,7 +315,8 @@ impl Databases {
     /// Discards a database's block positions, because they are wrong or it is about to be written.
     pub(super) fn forget_places(&self, first: u64) -> Result<(), StorageError> {
         let dir = self.slots.lock().by_first.get_mut(&first).map(|slot| {
-            (slot.placed, slot.bytes) = (false, None);
+            slot.placed = false;
+            slot.bytes = None;
             slot.dir.clone()
         });
         dir.map_or(Ok(()), |dir| places::remove(&dir))

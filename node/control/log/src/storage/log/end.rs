@@ -240,7 +240,8 @@ fn decode(bytes: &[u8]) -> Result<(EndRecord, u64), SlotError> {
     let id = |flag: u8, at: usize| (flags & flag != 0).then(|| log_id(u64_at(at), u64_at(at + 8)));
     let vote = (flags & HAS_VOTE != 0).then(|| {
         let committed = flags & VOTE_IS_COMMITTED != 0;
-        let (term, node) = (u64_at(48), u64_at(56));
+        let term = u64_at(48);
+        let node = u64_at(56);
         if committed { Vote::new_committed(term, node) } else { Vote::new(term, node) }
     });
     let journal = (flags & HAS_JOURNAL != 0).then(|| JournalStart { first: u64_at(64), salt: u64_at(72) });

@@ -43,7 +43,8 @@ pub(super) struct Group {
 impl Group {
     fn extend(&mut self, mut next: Self) {
         self.appends.append(&mut next.appends);
-        (self.last, self.committed) = (next.last, next.committed);
+        self.last = next.last;
+        self.committed = next.committed;
         self.bytes += next.bytes;
     }
 
@@ -134,7 +135,8 @@ impl Queue {
         // The bytes inserted since sled was last flushed.
         let mut held = 0;
         while let Some((database, group)) = self.next() {
-            let (bytes, append) = (group.bytes, group.last);
+            let bytes = group.bytes;
+            let append = group.last;
             let kept = guarded(|| {
                 let blocks = group.blocks()?;
                 database.reserve(&blocks)?;

@@ -120,7 +120,10 @@ impl Journal {
 
     /// Restarts the journal. The caller must record that durably in `end` before the next record.
     pub(super) fn begin(&mut self, start: JournalStart) {
-        (self.start, self.records, self.last_at, self.at) = (start, 0, 0, 0);
+        self.start = start;
+        self.records = 0;
+        self.last_at = 0;
+        self.at = 0;
     }
 
     /// Makes blocks durable.
@@ -217,7 +220,8 @@ impl Journal {
             Err(error) => return Ok(Err(error)),
         };
         self.buffer.resize(header.sectors_bytes(), 0);
-        let (rest, at) = (&mut self.buffer[SECTOR..], self.at + SECTOR as u64);
+        let rest = &mut self.buffer[SECTOR..];
+        let at = self.at + SECTOR as u64;
         self.file.read_exact_at(rest, at).map_err(failed("read", &self.path))?;
         Ok(Ok(header))
     }

@@ -142,7 +142,8 @@ impl MemoryDisk {
 
     /// Makes writes durable after the sync time. Returns how long that took.
     pub(super) async fn sync(&self, scope: Scope) -> io::Result<Duration> {
-        let (began, mut sync_time) = (Instant::now(), self.sync_time.subscribe());
+        let began = Instant::now();
+        let mut sync_time = self.sync_time.subscribe();
         while !planted(Bug::SyncTakenOut) {
             let left = sync_time.borrow_and_update().saturating_sub(began.elapsed());
             if left.is_zero() || timeout(left, sync_time.changed()).await.is_err() {
@@ -169,7 +170,8 @@ impl MemoryDisk {
         let state = self.state.lock();
         let Contents { ref entries, committed, vote, purged, history } = state.cached;
         let last = entries.values().next_back().map(|entry| entry.log_id).max(purged);
-        let (history, oldest) = (history.map(|start| start.index), entries.keys().next().copied());
+        let history = history.map(|start| start.index);
+        let oldest = entries.keys().next().copied();
         Bounds { vote, committed: committed.max(purged).min(last), purged, last, history, oldest }
     }
 

@@ -23,7 +23,8 @@ const TAIL_CACHE_BYTES: usize = 16 << 10;
 pub(super) fn start(disk: &MemoryDisk, root: &Path, queue: mpsc::Receiver<Operation>) -> Arc<Shared> {
     // Opening a log makes all that it finds durable.
     disk.sync_now(Scope::All);
-    let (tail, backend) = (Tail::new(&disk.bounds(), TAIL_CACHE_BYTES), Backend::Memory(disk.clone()));
+    let tail = Tail::new(&disk.bounds(), TAIL_CACHE_BYTES);
+    let backend = Backend::Memory(disk.clone());
     let shared = Arc::new(Shared::new(root, tail, backend, Arc::default(), disk.history_start()));
     tokio::spawn(MemoryWriter { shared: Arc::clone(&shared), disk: disk.clone() }.run(queue));
     shared

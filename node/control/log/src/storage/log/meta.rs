@@ -122,7 +122,8 @@ impl Meta {
             None if log_is_empty && directory.is_empty()? => Age::New,
             None => return Err(directory.corrupt(FORMAT, "the record is missing, but the log is not new")),
         };
-        let (vote, purged) = (read(&directory, VOTE)?, read(&directory, PURGED)?);
+        let vote = read(&directory, VOTE)?;
+        let purged = read(&directory, PURGED)?;
         let history = read(&directory, HISTORY)?;
         Ok(Self { directory, vote, purged, history, age })
     }
@@ -153,7 +154,8 @@ impl Meta {
         // again.
         write(&self.directory, HISTORY, &history)?;
         write(&self.directory, PURGED, &purged)?;
-        (self.history, self.purged) = (Some(history), Some(purged));
+        self.history = Some(history);
+        self.purged = Some(purged);
         self.directory.sync()
     }
 

@@ -77,12 +77,16 @@ pub(super) fn open(
     }
     let record = EndRecord { durable, committed, vote: meta.vote, journal: Some(journal.start()) };
     let (meta, end) = make_current(root, meta, recorded, record, &options)?;
-    let (vote, purged, oldest, history) = (meta.vote, meta.purged, databases.oldest(), meta.history);
+    let vote = meta.vote;
+    let purged = meta.purged;
+    let oldest = databases.oldest();
+    let history = meta.history;
     let bounds = Bounds { vote, committed, purged, last, history: history.map(|start| start.index), oldest };
     let tail = Tail::new(&bounds, options.tail_cache_bytes);
     let (term, voted_for) = vote.map(|vote| (vote.leader_id.term, vote.leader_id.voted_for)).unzip();
     let elected = vote.map(|vote| vote.committed);
-    let (took, path) = (progress.begun.elapsed(), root.display());
+    let took = progress.begun.elapsed();
+    let path = root.display();
     tracing::info!(?purged, ?last, term, voted_for, elected, ?took, %path, "opened the log");
     let backend = Backend::Files(Arc::clone(&databases));
     let shared = Arc::new(Shared::new(root, tail, backend, counters, history));

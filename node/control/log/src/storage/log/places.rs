@@ -66,7 +66,8 @@ pub(super) fn find(database: &Database, dir: &Path) -> Result<Vec<Place>, Storag
     })?;
     let data = dir.join("db");
     let mut file = File::open(&data).map_err(failed("open", &data))?;
-    let (mut piece, mut begins) = (Vec::new(), 0);
+    let mut piece = Vec::new();
+    let mut begins = 0;
     loop {
         let read = Read::by_ref(&mut file).take(PIECE_BYTES as u64).read_to_end(&mut piece);
         if read.map_err(failed("read", &data))? == 0 {
@@ -205,7 +206,8 @@ impl Places {
 
     /// The last block that starts at or before an entry and is not a continuation part.
     fn at_or_before(&self, index: u64) -> io::Result<Option<u64>> {
-        let (mut low, mut high) = (0, self.count);
+        let mut low = 0;
+        let mut high = self.count;
         while low < high {
             let middle = low + (high - low) / 2;
             let place = self.place(middle)?;

@@ -68,7 +68,8 @@ impl Reaper {
             if !found.is_file() || found.nlink() > 1 {
                 continue;
             }
-            let (file, mut length) = (File::options().write(true).open(&path)?, found.len());
+            let file = File::options().write(true).open(&path)?;
+            let mut length = found.len();
             while length > PIECE_BYTES && !self.is_closing() {
                 length -= PIECE_BYTES;
                 file.set_len(length)?;
@@ -106,7 +107,8 @@ mod tests {
 
     #[test]
     fn a_backlog_is_deleted_without_pauses() {
-        let ((sender, removals), (done, ended)) = (channel(), channel());
+        let (sender, removals) = channel();
+        let (done, ended) = channel();
         for _ in 0..=BACKLOG {
             assert!(sender.send(Removed { dir: "removed".into(), database: None }).is_ok());
         }
@@ -119,13 +121,15 @@ mod tests {
 
     #[test]
     fn deleting_small_databases_is_rate_limited() {
-        let (root, bytes) = (tempfile::tempdir().unwrap(), PIECE_BYTES / 2);
+        let root = tempfile::tempdir().unwrap();
+        let bytes = PIECE_BYTES / 2;
         let dirs = ["a", "b", "c"].map(|name| root.path().join(name));
         for dir in &dirs {
             fs::create_dir(dir).unwrap();
             File::create(dir.join("db")).unwrap().set_len(bytes).unwrap();
         }
-        let ((reaper, thread), began) = (start(Arc::default()).unwrap(), Instant::now());
+        let (reaper, thread) = start(Arc::default()).unwrap();
+        let began = Instant::now();
         for dir in dirs.clone() {
             assert!(reaper.send(Removed { dir, database: None }).is_ok());
         }

@@ -130,7 +130,9 @@ impl SledDirectory {
     /// Opens the database in `dir`, creating it durably if it is not there.
     pub(super) fn open(dir: &Path, hooks: Hooks, counters: Arc<Counters>) -> Result<Self, StorageError> {
         create_directory(dir)?;
-        let (data, config, blobs) = (dir.join("db"), dir.join("conf"), dir.join("blobs"));
+        let data = dir.join("db");
+        let config = dir.join("conf");
+        let blobs = dir.join("blobs");
         // Recovery writes and fsyncs a snapshot of the data, which after a kill -9 may be only in the page cache. A
         // power cut would then leave a snapshot of missing data, which blocks every later open. So sync the data file
         // first.

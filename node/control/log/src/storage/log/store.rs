@@ -65,7 +65,8 @@ impl LogStore {
     /// names the log in messages.
     pub fn in_memory(disk: &MemoryDisk, dir: &Path) -> Self {
         let (operations, queue) = mpsc::channel(QUEUE);
-        let (shared, options) = (memory_writer::start(disk, dir, queue), LogOptions::default());
+        let shared = memory_writer::start(disk, dir, queue);
+        let options = LogOptions::default();
         Self { shared, operations, options, threads: Arc::default(), turn: Arc::default() }
     }
 

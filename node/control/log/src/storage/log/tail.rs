@@ -172,10 +172,12 @@ impl Tail {
         state.appends += 1;
         let append = state.appends;
         if begins {
-            (state.first, state.history) = (first, first);
+            state.first = first;
+            state.history = first;
         }
         for entry in &entries {
-            let (weight, memory) = (block::weight(entry), memory_bytes(entry));
+            let weight = block::weight(entry);
+            let memory = memory_bytes(entry);
             state.last = Some(entry.log_id);
             state.cache_bytes += memory;
             state.cache.push_back(Cached { entry: entry.clone(), weight, memory, append });

@@ -155,7 +155,8 @@ impl Writer {
                 writer.meta.save_vote(vote)?;
                 writer.end.note(writer.end_record())?;
                 writer.shared.tail.set_vote(vote);
-                let (term, voted_for) = (vote.leader_id.term, vote.leader_id.voted_for);
+                let term = vote.leader_id.term;
+                let voted_for = vote.leader_id.voted_for;
                 tracing::info!(term, voted_for, elected = vote.committed, "stored the vote");
                 Ok(())
             }),
@@ -291,7 +292,8 @@ impl Writer {
             return current.truncate(from);
         }
         self.current = None;
-        let (begun, committed) = (self.journal.start().first, self.shared.tail.committed());
+        let begun = self.journal.start().first;
+        let committed = self.shared.tail.committed();
         self.begin_journal(from)?;
         self.step(Step::TruncationRecorded)?;
         for first in self.databases.beginning_at_or_after(from) {
@@ -346,7 +348,8 @@ impl Writer {
     /// Adopts fetched databases if they still end where the history starts. Moves them into place, newest first, and
     /// then records the adoption. After a crash in between, they are removed as if purged.
     fn adopt(&mut self, fetched: &FetchedLog) -> Result<bool, StorageError> {
-        let (begins, oldest) = (self.shared.tail.indexes(Reads::History).start, self.databases.oldest());
+        let begins = self.shared.tail.indexes(Reads::History).start;
+        let oldest = self.databases.oldest();
         if fetched.end() != begins || oldest.is_some_and(|oldest| oldest != begins) {
             return Ok(false);
         }

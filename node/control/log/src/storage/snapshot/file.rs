@@ -62,7 +62,8 @@ impl SnapshotFile {
         let mut end = [0; END_BYTES];
         file.read_exact_at(&mut end, end_at).map_err(failed("read", path))?;
         let (body_bytes, digest) = format::decode_end(&end).map_err(|e| invalid(path, end_at, e))?;
-        let (path, id) = (path.to_owned(), fixed.id);
+        let path = path.to_owned();
+        let id = fixed.id;
         Ok(Self { inner: Arc::new(Inner { path, file, id, length, body_bytes, digest, header }) })
     }
 

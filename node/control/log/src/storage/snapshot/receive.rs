@@ -123,7 +123,8 @@ impl SnapshotReceiver {
         self,
         check: impl FnOnce(&SnapshotFile) -> Result<(), String> + Send + 'static,
     ) -> Result<SnapshotFile, ReceiveError> {
-        let (received, length) = (self.offset, self.inner.length);
+        let received = self.offset;
+        let length = self.inner.length;
         if received != length {
             return Err(ReceiveError::Incomplete { received, length });
         }

@@ -70,7 +70,8 @@ impl BlockBuilder {
 
     /// Adds the entry that follows the last one.
     pub(in super::super) fn push(&mut self, entry: &LogEntry) -> Result<(), StorageError> {
-        let (index, begin) = (entry.log_id.index, self.value.len());
+        let index = entry.log_id.index;
+        let begin = self.value.len();
         self.value.put_u32_le(0);
         let base_revision = encode_entry(entry, &mut self.value);
         let bytes = self.value.len() - begin - 4;

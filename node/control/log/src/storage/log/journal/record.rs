@@ -89,7 +89,8 @@ fn begin(out: &mut Vec<u8>) {
 
 fn finish(kind: u8, salt: u64, number: u64, out: &mut Vec<u8>) {
     let body = &out[HEADER_BYTES..];
-    let (length, checksum) = (body.len() as u32, crc32fast::hash(body));
+    let length = body.len() as u32;
+    let checksum = crc32fast::hash(body);
     let mut header = &mut out[..HEADER_BYTES];
     header.put_slice(&MAGIC);
     header.put_slice(&[FORMAT_VERSION, kind, 0, 0]);
