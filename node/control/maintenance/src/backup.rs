@@ -222,7 +222,8 @@ pub(crate) fn going_on_as(
         (Actor::Leader, Command::LoseAgent { agent, incarnation })
     }));
     let now = state.resumed_time(now);
-    let (mut entries, mut draft) = (Vec::new(), Draft::new(state, now));
+    let mut entries = Vec::new();
+    let mut draft = Draft::new(state, now);
     for (actor, command) in commands {
         if draft.is_full() {
             let (entry, state) = draft.seal(term);

@@ -44,7 +44,8 @@ impl Copy {
     /// Opens the snapshots through a directory of links to the finished files, because the store deletes unfinished
     /// ones when it opens. It only reads the finished ones.
     pub(super) fn snapshots(&self) -> Result<SnapshotStore, InspectError> {
-        let (from, to) = (self.data_dir.join(SNAPSHOTS), self.directory.path().join(SNAPSHOTS));
+        let from = self.data_dir.join(SNAPSHOTS);
+        let to = self.directory.path().join(SNAPSHOTS);
         fs::create_dir(&to).map_err(|source| failed(&from, &to, source))?;
         for path in list(&from)? {
             if path.extension().is_some_and(|extension| extension == "sk") {
@@ -62,7 +63,8 @@ impl Copy {
         behind: Option<u64>,
         cancel: &CancellationToken,
     ) -> Result<PathBuf, InspectError> {
-        let (from, to) = (self.data_dir.join(LOG), self.directory.path().join(LOG));
+        let from = self.data_dir.join(LOG);
+        let to = self.directory.path().join(LOG);
         fs::create_dir(&to).map_err(|source| failed(&from, &to, source))?;
         let mut databases = Vec::new();
         for path in list(&from)? {

@@ -32,8 +32,10 @@ impl Folded {
 
     /// Applies the next entry, or its events up to `at`.
     pub(super) fn take(&mut self, log_entry: &LogEntry, at: Option<Revision>) -> Result<(), InspectError> {
-        let (id, reached) = (log_entry.log_id, self.state.revision());
-        let (index, term) = (id.index(), id.committed_leader_id().term);
+        let id = log_entry.log_id;
+        let reached = self.state.revision();
+        let index = id.index();
+        let term = id.committed_leader_id().term;
         let corrupt = |what: String| InspectError::Entry { index, term, what, reached };
         match &log_entry.payload {
             EntryPayload::Blank => {}

@@ -74,13 +74,15 @@ impl Snapshots {
             }
             match load(&file) {
                 Ok((header, state)) => {
-                    let (applied, membership) = (header.meta.last_log_id, header.meta.last_membership);
+                    let applied = header.meta.last_log_id;
+                    let membership = header.meta.last_membership;
                     return Ok(Folded { state, applied, membership, whole: true });
                 }
                 Err(error) => self.report(place, &error.to_string()),
             }
         }
-        let (state, membership) = (State::new(), StoredMembership::default());
+        let state = State::new();
+        let membership = StoredMembership::default();
         Ok(Folded { state, applied: None, membership, whole: true })
     }
 

@@ -50,7 +50,8 @@ impl WholeLog {
         let reader = log.reader();
         let snapshot = folded.applied.map(|id| (id.into(), folded.state.revision()));
         let mut bounds = examine(log, &reader, snapshot).await?;
-        let (from, end) = (folded.next_index(), reader.first_index());
+        let from = folded.next_index();
+        let end = reader.first_index();
         if from < end {
             return Err(InspectError::Gap { from, end, problems: Vec::new() });
         }
@@ -73,7 +74,8 @@ impl WholeLog {
             if cancel.is_cancelled() {
                 return Err(InspectError::Cancelled);
             }
-            let (next, revision) = (whole.folded.next_index(), whole.folded.state.revision());
+            let next = whole.folded.next_index();
+            let revision = whole.folded.state.revision();
             let entries = reader.entries_from(next, READ_BYTES).await;
             let entries = entries.map_err(|error| error::log(error, Some(revision)))?;
             if entries.is_empty() {
@@ -110,13 +112,15 @@ impl WholeLog {
 fn newest_snapshot(copy: &Copy) -> Result<(Folded, Checkpoints), InspectError> {
     let store = copy.snapshots()?;
     let Some(id) = store.list()?.first().copied() else {
-        let (state, membership) = (State::new(), StoredMembership::default());
+        let state = State::new();
+        let membership = StoredMembership::default();
         return Ok((Folded { state, applied: None, membership, whole: true }, Checkpoints::default()));
     };
     let loaded = load(&store.open_snapshot(id)?);
     let (header, state) = loaded.map_err(|error| InspectError::Failed(error.to_string()))?;
     let checkpoints = Checkpoints::restore(header.checkpoints)
         .map_err(|at| InspectError::Failed(format!("the snapshot's checkpoint {at:?} is out of order")))?;
-    let (applied, membership) = (header.meta.last_log_id, header.meta.last_membership);
+    let applied = header.meta.last_log_id;
+    let membership = header.meta.last_membership;
     Ok((Folded { state, applied, membership, whole: true }, checkpoints))
 }

@@ -32,7 +32,8 @@ pub(super) fn write(
     let old = whole.view();
     let last = old.applied.ok_or_else(|| io::Error::other("the log is empty"))?;
     let term = whole.bounds.term.max(last.committed_leader_id().term) + 1;
-    let (cluster_id, node_id) = (Uuid::new_v4(), rand::random_range(1..=u64::MAX));
+    let cluster_id = Uuid::new_v4();
+    let node_id = rand::random_range(1..=u64::MAX);
     let (restored, _) = going_on_as(old.state, cluster_id, Timestamp(now_nanos), term)?;
     let payloads = restored.into_iter().map(|entry| EntryPayload::Normal(EntryData::new(entry)));
     let payloads = payloads.chain([EntryPayload::Membership(only_voter(node_id, name)?)]);
@@ -40,7 +41,8 @@ pub(super) fn write(
     let entries: Vec<_> =
         (1..).zip(payloads).map(|(offset, payload)| LogEntry { log_id: log_id(offset), payload }).collect();
     entries.iter().try_for_each(|entry| whole.apply(entry))?;
-    let (new, end) = (whole.view(), log_id(entries.len() as u64));
+    let new = whole.view();
+    let end = log_id(entries.len() as u64);
 
     if whole.has_history {
         copy_directory(&from.join("log"), &to.join("log"), cancel).map_err(|error| match error {

@@ -160,7 +160,8 @@ pub fn resume(data_dir: &Path, cancel: &CancellationToken) -> Result<Option<Reco
 
 fn recovered(data_dir: &Path, survivor: Survivor) -> Result<Recovered, RecoverError> {
     let NodeIdentity { node_id, cluster_id, .. } = identity_of(data_dir)?;
-    let (cluster_id, original) = (cluster_id.unwrap_or_default(), data_dir.join(switch::ORIGINAL));
+    let cluster_id = cluster_id.unwrap_or_default();
+    let original = data_dir.join(switch::ORIGINAL);
     Ok(Recovered { survivor, cluster_id, node_id, original })
 }
 

@@ -84,7 +84,8 @@ impl Switch {
         if self.staging.exists() {
             fs::remove_dir_all(&self.staging)?;
         }
-        let (new, original) = (self.staging.join("new"), self.staging.join(ORIGINAL));
+        let new = self.staging.join("new");
+        let original = self.staging.join(ORIGINAL);
         // The node rebuilds its index.
         for directory in [&self.staging, &original, &new, &new.join("index")] {
             create_directory(directory)?;
@@ -115,7 +116,8 @@ impl Switch {
     /// The next step, which depends only on what is on the disk.
     fn next_rename(&self) -> Option<(PathBuf, PathBuf)> {
         let exists = |path: &Path| path.symlink_metadata().is_ok();
-        let (new, original) = (self.staging.join("new"), self.data_dir.join(ORIGINAL));
+        let new = self.staging.join("new");
+        let original = self.data_dir.join(ORIGINAL);
         if exists(&self.staging.join(ORIGINAL)) {
             return Some((self.staging.join(ORIGINAL), original));
         }

@@ -103,7 +103,8 @@ fn damage(dir: &Path, numbers: &mut Numbers) -> (String, String) {
             format!("cut off at byte {at}")
         }
         _ => {
-            let (from, to) = (at / 4096 * 4096, (at / 4096 * 4096 + 4096).min(bytes.len()));
+            let from = at / 4096 * 4096;
+            let to = (at / 4096 * 4096 + 4096).min(bytes.len());
             bytes[from..to].fill(0);
             format!("zeroes from byte {from} to {to}")
         }
@@ -127,7 +128,8 @@ fn copy(from: &Path, to: &Path) {
 
 /// Reads the directory in a child process, and returns its output.
 fn read_by_a_process(dir: &Path) -> Result<String, String> {
-    let (out, error) = (dir.join("../said"), dir.join("../complained"));
+    let out = dir.join("../said");
+    let error = dir.join("../complained");
     let script = format!("ulimit -v {MEMORY} && exec \"$0\" \"$@\"");
     let mut child = Command::new("sh")
         .args(["-c", &script])
@@ -200,7 +202,8 @@ fn table(cases: &[Case]) -> String {
 #[test]
 fn whatever_is_damaged_anywhere_is_detected_or_harmless() {
     let number = |name: &str, usual: u64| std::env::var(name).map_or(usual, |text| text.parse().unwrap());
-    let (damages, seed) = (number(DAMAGES, USUAL as u64), number(SEED, 1));
+    let damages = number(DAMAGES, USUAL as u64);
+    let seed = number(SEED, 1);
     let dir = tempfile::tempdir().unwrap();
     let (bases, truth) = make(dir.path());
     for base in &bases {

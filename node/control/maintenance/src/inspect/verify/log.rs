@@ -23,7 +23,8 @@ impl Run {
         let mut walk = Walk::new(&recorded, snapshots);
         let journal = self.journal(&directory, &databases, &recorded)?;
         // A start rebuilds the newest database from the journal, whatever it contains.
-        let (journal_path, begins) = (directory.join(check::JOURNAL), recorded.journal_begins());
+        let journal_path = directory.join(check::JOURNAL);
+        let begins = recorded.journal_begins();
         let is_sealed = |first: u64| begins.is_none_or(|begins| first < begins);
         let sealed = databases.first().filter(|(first, _)| is_sealed(*first));
         let in_journal = begins.filter(|_| journal.as_ref().is_some_and(|read| !read.entries.is_empty()));
@@ -82,7 +83,8 @@ impl Run {
     ) -> Result<(), InspectError> {
         let to = self.copy.directory().join("log").join(path.file_name().unwrap_or_default());
         self.copy.directory_of(path, &to, &self.cancel)?;
-        let (mut faults, mut wrong) = (Vec::new(), Vec::new());
+        let mut faults = Vec::new();
+        let mut wrong = Vec::new();
         walk.begin_database(first, &mut wrong);
         let unfinished = check::read_database(&to, first, &mut |read| match read {
             // Later entries were truncated. A start completes the truncation.
@@ -126,7 +128,8 @@ impl Run {
         walk: &mut Walk,
     ) -> String {
         let Some(ReadJournal { entries, end }) = journal else { return String::new() };
-        let (mut wrong, before) = (Vec::new(), walk.count);
+        let mut wrong = Vec::new();
+        let before = walk.count;
         if let Some(begins) = begins {
             walk.begin_database(begins, &mut wrong);
         }

@@ -42,7 +42,8 @@ impl Walk {
         let purged = recorded.purged.map(|id| id.index());
         let begins = recorded.history.map(|start| start.index).or(purged.map(|purged| purged + 1));
         let newest = snapshots.last().map(|snapshot| snapshot.id.index);
-        let (mut chain, mut state) = (None, None);
+        let mut chain = None;
+        let mut state = None;
         if begins.unwrap_or(0) == 0 {
             chain = Some(Checkpoint::ORIGIN);
             let empty = (State::new(), StoredMembership::default());
@@ -109,11 +110,14 @@ impl Walk {
 
     /// Called after a read error, when the next index is unknown.
     pub(super) fn lose(&mut self) {
-        (self.next, self.chain, self.state) = (None, None, None);
+        self.next = None;
+        self.chain = None;
+        self.state = None;
     }
 
     pub(super) fn take(&mut self, entry: &LogEntry, wrong: &mut Vec<String>) {
-        let (index, term) = (entry.log_id.index(), term_of(entry.log_id));
+        let index = entry.log_id.index();
+        let term = term_of(entry.log_id);
         if let Some(next) = self.next.filter(|next| *next != index) {
             wrong.push(format!("key {index}: gap in the log: expected entry {next}"));
             self.lose();
@@ -128,7 +132,8 @@ impl Walk {
             self.durable_term = Some(term);
         }
         self.first.get_or_insert(index);
-        (self.last, self.next) = (Some(entry.log_id), Some(index + 1));
+        self.last = Some(entry.log_id);
+        self.next = Some(index + 1);
         self.count += 1;
         if let EntryPayload::Normal(data) = &entry.payload
             && let Err(error) = data.entry()
@@ -147,7 +152,8 @@ impl Walk {
         let index = entry.log_id.index();
         if let Some(at) = self.chain.as_mut().filter(|at| at.index == index) {
             if let Some(claimed) = self.checkpoints.get(&index).filter(|claimed| *claimed != at) {
-                let (digest, named) = (at.digest, claimed.digest);
+                let digest = at.digest;
+                let named = claimed.digest;
                 wrong.push(format!(
                     "key {index}: the history digest before this entry is {digest}, but a snapshot records {named}"
                 ));
@@ -176,7 +182,8 @@ impl Walk {
         let Some(snapshot) = self.snapshots.pop_front_if(|snapshot| snapshot.id.index == index) else {
             return;
         };
-        let (digests, name) = (snapshot.header.digests(), snapshot.path.display().to_string());
+        let digests = snapshot.header.digests();
+        let name = snapshot.path.display().to_string();
         if self.last.map(SnapshotId::from) != Some(snapshot.id) {
             wrong.push(format!("key {index}: this entry differs from the last entry of {name}"));
         }
@@ -197,7 +204,8 @@ impl Walk {
             None => self.begin_at(&snapshot),
         }
         if here.is_none() {
-            let (revision, digest) = (digests.revision, digests.history);
+            let revision = digests.revision;
+            let digest = digests.history;
             self.chain = Some(Checkpoint { index: index + 1, revision, digest });
         }
     }
@@ -206,7 +214,8 @@ impl Walk {
         // It was just verified. If it fails to load now, the report shows that the state could not be followed.
         let loaded = SnapshotFile::open(&snapshot.path).ok().and_then(|file| load(&file).ok());
         self.state = loaded.map(|(header, state)| {
-            let (applied, membership) = (header.meta.last_log_id, header.meta.last_membership);
+            let applied = header.meta.last_log_id;
+            let membership = header.meta.last_membership;
             Folded { state, applied, membership, whole: true }
         });
     }

@@ -145,7 +145,9 @@ pub(super) fn make(directory: &Path) -> (Vec<PathBuf>, Truth) {
 }
 
 async fn fill(directory: &Path) -> (Vec<PathBuf>, Truth) {
-    let (killed, ended, data) = (directory.join("killed"), directory.join("ended"), directory.join("living"));
+    let killed = directory.join("killed");
+    let ended = directory.join("ended");
+    let data = directory.join("living");
     let identity = NodeIdentity {
         node_id: 7_877_223_900,
         cluster_id: Some("c-1".to_owned()),
@@ -154,7 +156,9 @@ async fn fill(directory: &Path) -> (Vec<PathBuf>, Truth) {
     drop(DataDirLock::acquire(&data).unwrap());
     identity.save(&data).unwrap();
     let (log, applied) = entries();
-    let (mut state, mut digests, mut checkpoints) = (State::new(), Vec::new(), Checkpoints::default());
+    let mut state = State::new();
+    let mut digests = Vec::new();
+    let mut checkpoints = Checkpoints::default();
     let snapshots = SnapshotStore::open(&data.join("snapshots")).unwrap();
     let options = LogOptions { database_bytes: DATABASE_BYTES, ..LogOptions::default() };
     let mut store = LogStore::open(&data.join("log"), options).unwrap();
@@ -183,7 +187,8 @@ async fn fill(directory: &Path) -> (Vec<PathBuf>, Truth) {
         if at == count / 3 || at == count * 3 / 4 {
             let membership = StoredMembership::new(Some(id(0)), membership());
             let view = View { state: state.clone(), applied: Some(entry.log_id), membership };
-            let (store, known) = (snapshots.clone(), SnapshotState::default());
+            let store = snapshots.clone();
+            let known = SnapshotState::default();
             let mut builder = SnapshotBuilder::new(view, checkpoints.clone(), store, known);
             builder.build_snapshot().await.unwrap();
         }

@@ -57,7 +57,8 @@ async fn read(directory: &Path) -> Result<(), String> {
     let index = SubjectIndex::open(&directory.join("index")).map_err(|e| text_of(&e))?;
     let begin = match newest.map(|file| load(&file)).transpose().map_err(|e| text_of(&e))? {
         Some((header, state)) => {
-            let (applied, membership) = (header.meta.last_log_id, header.meta.last_membership);
+            let applied = header.meta.last_log_id;
+            let membership = header.meta.last_membership;
             Folded { state, applied, membership, whole: true }
         }
         None => Folded {
@@ -90,7 +91,8 @@ async fn read(directory: &Path) -> Result<(), String> {
 
 /// Checks the index against the history, as far back as the index claims to be complete.
 fn look_up(index: &SubjectIndex, log: &[LogEntry]) -> Result<(), String> {
-    let (mut revision, mut applied) = (0, Vec::new());
+    let mut revision = 0;
+    let mut applied = Vec::new();
     for entry in log {
         let EntryPayload::Normal(data) = &entry.payload else { continue };
         let decoded = data.entry().map_err(|error| error.to_string())?;
