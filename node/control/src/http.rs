@@ -139,7 +139,8 @@ pub fn starting(listener: &TcpListener, threads: &Handle) -> io::Result<DropGuar
 async fn metrics(Shared(pages): Shared<Pages>, headers: HeaderMap) -> impl IntoResponse {
     // Scrapes run one at a time. The others wait here, where they hold no thread.
     static TURN: Semaphore = Semaphore::const_new(1);
-    let (status, state) = (pages.raft.status(), pages.raft.replica().state());
+    let status = pages.raft.status();
+    let state = pages.raft.replica().state();
     let confirmed = pages.raft.read_index(Instant::now() + READY_TIMEOUT).await;
     let serves = matches!(confirmed, Ok(_) | Err(ReadError::Behind { .. }));
     // A scrape reads every agent and warm pool, which can take milliseconds.

@@ -271,14 +271,17 @@ impl Parts {
         runtimes: [&Handle; 2],
     ) -> Self {
         let [threads, writes] = runtimes;
-        let (stop_api, stop_core, tasks) =
-            (CancellationToken::new(), CancellationToken::new(), TaskTracker::new());
-        let (mut servers, fatal) = (JoinSet::new(), &raft.local().fatal);
+        let stop_api = CancellationToken::new();
+        let stop_core = CancellationToken::new();
+        let tasks = TaskTracker::new();
+        let mut servers = JoinSet::new();
+        let fatal = &raft.local().fatal;
         let metrics = Arc::new(Metrics::new());
         let (queue, queued) = decider::queue();
         let queued = queued.fed_by(threads).fed_by(writes).paced_by(threads);
         let commands = Commands::new(queue.clone(), raft.clone(), stop_api.clone(), tasks.clone());
-        let (knowledge, clocks) = (LeaderKnowledge::new(config.placement), Clocks::default());
+        let knowledge = LeaderKnowledge::new(config.placement);
+        let clocks = Clocks::default();
         let sessions = Sessions::new(config.max_tunnels);
 
         let forwarder = Arc::new(CommandForwarder::new(queue.clone(), stop_core.clone(), tasks.clone()));
@@ -298,8 +301,8 @@ impl Parts {
             "the clock survey",
             clock::keep(raft.clone(), clocks.clone(), Arc::clone(&metrics), stop_core.clone()),
         ));
-        let (decides, ended) =
-            (decider::supervise(raft.clone(), queued, context, stop_core.clone()), stop_core.clone());
+        let decides = decider::supervise(raft.clone(), queued, context, stop_core.clone());
+        let ended = stop_core.clone();
         // Run it as a server, so that a panic stops the node. Otherwise it would lead but decide nothing.
         servers.spawn(async move {
             decides.await;
@@ -351,7 +354,8 @@ impl Parts {
             stop: stop_api.clone(),
             tasks: tasks.clone(),
         };
-        let (replica, waiters) = (raft.replica().clone(), Waiters::default());
+        let replica = raft.replica().clone();
+        let waiters = Waiters::default();
         let volume_waiters = Waiters::default();
         let wakes = dispatch::Wakes {
             sessions: sessions.clone(),
