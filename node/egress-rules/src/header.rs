@@ -91,7 +91,8 @@ impl FromStr for HeaderRule {
             text.split_once('=').filter(|(server, _)| !server.contains(' ')).ok_or(FORM)?;
         let (name, value) = header.split_once(':').ok_or(FORM)?;
         let (host, port) = server_of(server).map_err(|problem| format!("the host {server:?} {problem}"))?;
-        let (name, value) = (name.trim(), value.trim());
+        let name = name.trim();
+        let value = value.trim();
         let parsed = HeaderName::from_str(name).ok().filter(|_| name.len() <= MAX_HEADER_NAME_BYTES);
         let parsed = parsed.ok_or_else(|| format!("the header for {host} has no valid name; {FORM}"))?;
         if RESERVED.contains(&parsed.as_str()) || parsed.as_str().starts_with("proxy-") {

@@ -161,7 +161,8 @@ mod tests {
             ("a.test", "10.0.0.0/8", None),
             ("10.1.0.0/16", "10.0.0.0/8", Some("10.1.0.0/16")),
         ] {
-            let (a, b): (Rule, Rule) = (a.parse().unwrap(), b.parse().unwrap());
+            let a: Rule = a.parse().unwrap();
+            let b: Rule = b.parse().unwrap();
             assert_eq!(a.overlap(&b).map(|rule| rule.to_string()).as_deref(), both);
             assert_eq!(a.overlap(&b), b.overlap(&a));
         }

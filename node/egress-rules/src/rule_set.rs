@@ -75,7 +75,8 @@ impl RuleSet {
     }
 
     fn set_options(&self, options: &mut v1::SandboxOptions) {
-        (options.egress_deny, options.egress_headers) = (texts(&self.deny), texts(&self.headers));
+        options.egress_deny = texts(&self.deny);
+        options.egress_headers = texts(&self.headers);
     }
 }
 
@@ -85,7 +86,8 @@ fn texts(items: &[impl ToString]) -> Vec<String> {
 
 /// Joins adjacent networks, and drops repeated names.
 fn merged(rules: Vec<Rule>) -> Vec<Rule> {
-    let (mut networks, mut merged) = (Vec::new(), Vec::new());
+    let mut networks = Vec::new();
+    let mut merged = Vec::new();
     for rule in rules {
         match rule {
             Rule::Network(network) => networks.push(network),
