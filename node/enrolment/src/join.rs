@@ -76,7 +76,8 @@ impl Enrolment {
     }
 
     fn check_holder(&self, credentials: &Credentials) -> Result<(), Error> {
-        let (Self { kind, id, .. }, holder) = (self, credentials.identity());
+        let Self { kind, id, .. } = self;
+        let holder = credentials.identity();
         if holder.speaks_for(id) && *kind == Kind::Agent || (holder.kind, &holder.id) == (*kind, id) {
             return Ok(());
         }
@@ -87,8 +88,9 @@ impl Enrolment {
 
     /// Joins and fills the TLS directory. `waits`: keeps trying while the cluster is unreachable.
     async fn join(&self, token: &JoinToken, servers: &[String], waits: bool) -> Result<(), EnrolmentError> {
-        let (mut backoff, mut refusals, mut logged) =
-            (Backoff::new(FIRST_PAUSE, LONGEST_PAUSE), 0, String::new());
+        let mut backoff = Backoff::new(FIRST_PAUSE, LONGEST_PAUSE);
+        let mut refusals = 0;
+        let mut logged = String::new();
         loop {
             let Err(failures) = self.try_join(token, servers).await? else { return Ok(()) };
             let is_final = is_final(&failures);

@@ -44,7 +44,8 @@ pub struct Renewal {
 impl Renewal {
     /// For the credentials that `enrolment` has returned.
     pub fn new(enrolment: Enrolment, credentials: Credentials) -> Self {
-        let (early, first) = (rand::random_range(0.0..JITTER), rand::random::<u16>().into());
+        let early = rand::random_range(0.0..JITTER);
+        let first = rand::random::<u16>().into();
         Self { enrolment, credentials, early, first, spent: None, logged: Vec::new() }
     }
 
@@ -98,7 +99,8 @@ impl Renewal {
     async fn without_itself(&self, servers: &[String]) -> Vec<String> {
         let mut others = Vec::new();
         if self.enrolment.kind == Kind::Node {
-            let (dialer, own) = (Dialer::member(self.credentials.clone()), self.credentials.certificate());
+            let dialer = Dialer::member(self.credentials.clone());
+            let own = self.credentials.certificate();
             for server in servers {
                 let found = dialer.probe(server, PROBE_TIMEOUT).await.ok().and_then(|info| info.certificate);
                 if found.is_none_or(|found| found.identity != own.identity) {
@@ -130,7 +132,8 @@ impl Renewal {
         if !self.is_due() && !self.has_old_issuer(&trust.issuer)? {
             return Ok(());
         }
-        let (credentials, old) = (self.credentials.clone(), self.credentials.certificate_pem());
+        let credentials = self.credentials.clone();
+        let old = self.credentials.certificate_pem();
         let dir = self.enrolment.dir.clone();
         let key = blocking(move || KeyRequest::for_key(&files::read(&dir, files::KEY)?)).await?;
         let request = v1::RenewCertificateRequest { certificate_request: key.request };
