@@ -118,7 +118,8 @@ impl Scope {
 }
 
 async fn collect(mut output: ExecOutput, timeout: Duration) -> Result<Outcome, ToolError> {
-    let (mut stdout, mut stderr) = (Excerpt::default(), Excerpt::default());
+    let mut stdout = Excerpt::default();
+    let mut stderr = Excerpt::default();
     let exit_code = loop {
         match output.next().await? {
             ExecEvent::Stdout(bytes) => stdout.push(&bytes),

@@ -52,7 +52,8 @@ impl Egress {
         let options = sandbox.options.as_deref().cloned().unwrap_or_default();
         let rules = options.egress_headers.iter().filter_map(|text| text.parse::<HeaderRule>().ok());
         let headers: Vec<_> = rules.map(|rule| format!("{}={}", rule.host, rule.name)).collect();
-        let (allow, deny) = (sandbox.egress.clone().map(|egress| egress.allow), options.egress_deny);
+        let allow = sandbox.egress.clone().map(|egress| egress.allow);
+        let deny = options.egress_deny;
         (allow.is_some() || !deny.is_empty() || !headers.is_empty()).then_some(Self { allow, deny, headers })
     }
 }
@@ -90,8 +91,8 @@ struct Entry {
 impl From<v1::EgressLogEntry> for Entry {
     fn from(entry: v1::EgressLogEntry) -> Self {
         let last_word = |name: &str| name.rsplit('_').next().unwrap_or_default().to_ascii_lowercase();
-        let (outcome, protocol) =
-            (last_word(entry.outcome().as_str_name()), last_word(entry.protocol().as_str_name()));
+        let outcome = last_word(entry.outcome().as_str_name());
+        let protocol = last_word(entry.protocol().as_str_name());
         Self {
             outcome,
             protocol,

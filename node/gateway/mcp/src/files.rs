@@ -96,7 +96,8 @@ impl Scope {
         let request = v1::ReadFileRequest { file, offset: read.offset, length: Some(u64::from(limit) + 1) };
         let limit = limit as usize;
         let (mut bytes, size_bytes) = transfer(async {
-            let (mut reader, mut bytes) = (self.client.read_file(request).await?, Vec::new());
+            let mut reader = self.client.read_file(request).await?;
+            let mut bytes = Vec::new();
             while bytes.len() <= limit
                 && let Some(chunk) = reader.next().await?
             {

@@ -58,7 +58,8 @@ mod tests {
 
     #[test]
     fn longer_output_loses_its_middle() {
-        let (head, tail) = ("h".repeat(HEAD_BYTES), "t".repeat(TAIL_BYTES));
+        let head = "h".repeat(HEAD_BYTES);
+        let tail = "t".repeat(TAIL_BYTES);
         let kept = excerpt(&format!("{head}middle{tail}"));
         assert!(kept.is_truncated());
         assert_eq!(kept.into_text(), format!("{head}\n[... 6 bytes omitted ...]\n{tail}"));
