@@ -67,7 +67,8 @@ pub(crate) fn identify(identity: &Arc<v1::WhoAmIResponse>) {
 /// Logs that the gateway has refused the current request.
 pub(crate) fn log_refusal(reason: &str, message: &str) {
     let _ = CURRENT.try_with(|source| {
-        let (identity, sandbox) = (source.identity.get(), source.sandbox.as_ref());
+        let identity = source.identity.get();
+        let sandbox = source.sandbox.as_ref();
         let principal = identity.map(|identity| format!("token {}", identity.name));
         log("call", Outcome::Refused, principal.as_deref(), |line| {
             let route = source.route.as_ref().map(|(method, path)| format!("{method} {}", path.as_str()));

@@ -86,7 +86,8 @@ mod tests {
 
     #[tokio::test]
     async fn concurrent_callers_share_one_read_and_only_a_value_is_kept() {
-        let (cache, reads) = (Cache::new(Duration::from_secs(600)), AtomicUsize::new(0));
+        let cache = Cache::new(Duration::from_secs(600));
+        let reads = AtomicUsize::new(0);
         let get = |result: Result<u8, u8>| {
             let reads = &reads;
             cache.get_or("key", async move {

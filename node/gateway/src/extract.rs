@@ -91,7 +91,9 @@ pub(crate) fn parse_json<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, ApiErro
 
 /// Counts the members of all arrays and objects. An empty one counts as one member.
 pub(crate) fn count_values(json: &[u8]) -> usize {
-    let (mut bytes, mut is_text, mut count) = (json.iter(), false, 0);
+    let mut bytes = json.iter();
+    let mut is_text = false;
+    let mut count = 0;
     while let Some(byte) = bytes.next() {
         match byte {
             b'\\' => _ = bytes.next(),

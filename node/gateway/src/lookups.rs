@@ -55,7 +55,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn only_unknown_keys_wait_for_a_permit() {
-        let (lookups, mut turns) = (Lookups::new(Duration::from_secs(5)), Vec::new());
+        let lookups = Lookups::new(Duration::from_secs(5));
+        let mut turns = Vec::new();
         for _ in 0..CONCURRENT {
             turns.push(lookups.turn(false).await.unwrap());
         }

@@ -60,8 +60,11 @@ impl Routes {
     }
 
     pub(crate) async fn serve(self, request: Request) -> Response {
-        let (gateway, method, began) = (self.gateway.clone(), request.method().clone(), Instant::now());
-        let (in_progress, is_http1) = (gateway.in_progress().token(), request.version() < Version::HTTP_2);
+        let gateway = self.gateway.clone();
+        let method = request.method().clone();
+        let began = Instant::now();
+        let in_progress = gateway.in_progress().token();
+        let is_http1 = request.version() < Version::HTTP_2;
         let mut response = self.dispatch(request).await;
         // The next connection goes to another gateway. HTTP/2 gets no GOAWAY yet, because some clients then fail their streams.
         if gateway.is_draining() && is_http1 && response.status() != StatusCode::SWITCHING_PROTOCOLS {

@@ -128,7 +128,8 @@ async fn resume_or_start(
     queue_timeout: Option<prost_types::Duration>,
 ) -> Result<(), ClientError> {
     let target = v1::SandboxRef { namespace: sandbox.namespace.clone(), ..by_id(&sandbox.sandbox_id) };
-    let (r#ref, expected_revision) = (Some(target), sandbox.revision);
+    let r#ref = Some(target);
+    let expected_revision = sandbox.revision;
     if sandbox.phase() == Phase::Suspended {
         client
             .resume(v1::ResumeSandboxRequest {

@@ -90,7 +90,8 @@ impl Directory {
         if let Ok(address) = host.parse() {
             return Ok(BTreeSet::from([address]));
         }
-        let (host, thread) = (host.to_owned(), Arc::clone(&self.resolvers).acquire_owned().await?);
+        let host = host.to_owned();
+        let thread = Arc::clone(&self.resolvers).acquire_owned().await?;
         let resolved = tokio::task::spawn_blocking(move || {
             let _thread = thread;
             (host.as_str(), 0).to_socket_addrs().map_err(|error| format!("cannot resolve {host}: {error}"))

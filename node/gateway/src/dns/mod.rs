@@ -51,7 +51,8 @@ impl DnsListener {
 
     /// Answers queries in a task of `gateway`, until that stops.
     pub fn spawn(self, gateway: &Gateway) {
-        let (directory, stopping) = (Directory::new(gateway.clone()), gateway.stopping().clone());
+        let directory = Directory::new(gateway.clone());
+        let stopping = gateway.stopping().clone();
         gateway.tasks().spawn(stopping.run_until_cancelled_owned(async move {
             tokio::join!(serve_udp(&self.udp, &directory), serve_tcp(&self.tcp, &directory));
         }));

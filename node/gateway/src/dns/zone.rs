@@ -70,7 +70,8 @@ async fn answer(
         query.query_class == DNSClass::IN && !matches!(query.query_type, RecordType::AXFR | RecordType::IXFR);
     let (true, [ZONE, below @ ..]) = (is_served, labels.as_slice()) else { return Ok(ResponseCode::Refused) };
 
-    let (zone, sandbox) = (query.name.trim_to(1), query.name.trim_to(3));
+    let zone = query.name.trim_to(1);
+    let sandbox = query.name.trim_to(3);
     let server = Name::from_ascii("localhost.")?;
     let soa = RData::SOA(SOA::new(
         server.clone(),

@@ -61,7 +61,8 @@ pub(super) async fn full_job(
     client.load_full_result(&mut job).await?;
     let json = blocking(move || {
         // Escapes can make the JSON several times as large as the output.
-        let (job, mut size) = (Job::from(job), ByteCount(0));
+        let job = Job::from(job);
+        let mut size = ByteCount(0);
         serde_json::to_writer(&mut size, &job).map_err(internal)?;
         admission.hold(size.0)?;
         let mut json = Vec::with_capacity(size.0);

@@ -103,7 +103,8 @@ async fn reserve_job(
     let request_id = if key.is_empty() { Uuid::new_v4().to_string() } else { key.clone() };
     let namespace = query.namespace.unwrap_or_else(|| caller.namespace().to_owned());
     let mut request = body::read_job(gateway.config(), request).await?;
-    (request.request_id, request.namespace) = (request_id.clone(), namespace);
+    request.request_id = request_id.clone();
+    request.namespace = namespace;
     let client = &caller.client;
     client.pack_job(&mut request).await?;
     let submitted = client.submit_job(request).await.map_err(|error| {

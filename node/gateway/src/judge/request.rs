@@ -116,7 +116,8 @@ enum JobNetwork {
 
 impl JobRequest {
     pub(super) fn into_submit(self) -> Result<v1::SubmitJobRequest, ApiError> {
-        let (template, image) = (self.template.unwrap_or_default(), self.image.unwrap_or_default());
+        let template = self.template.unwrap_or_default();
+        let image = self.image.unwrap_or_default();
         if !template.is_empty() && !image.is_empty() {
             return Err(ApiError::invalid("image", "cannot be combined with `template`"));
         }

@@ -40,11 +40,14 @@ pub(super) fn unpack(zip: &[u8], scratch: &Scratch) -> Result<Files, Error> {
     if archive.len() > MAX_ENTRIES {
         return Err(invalid(format!("has more than {MAX_ENTRIES} entries")));
     }
-    let (mut files, mut extracted, mut compressed) = (Files::new(), 0_u64, 0_u64);
+    let mut files = Files::new();
+    let mut extracted = 0_u64;
+    let mut compressed = 0_u64;
     for index in 0..archive.len() {
         let entry = archive.by_index(index).map_err(unreadable)?;
         let path = normalize(&entry.name().map_err(unreadable)?)?;
-        let (mode, size) = (entry.unix_mode().unwrap_or(0), entry.size());
+        let mode = entry.unix_mode().unwrap_or(0);
+        let size = entry.size();
         if !matches!(mode & TYPE, 0 | REGULAR | DIRECTORY) {
             return Err(invalid(format!("has {path:?}, which is a link or a special file")));
         }

@@ -157,7 +157,9 @@ fn split_words(text: &str) -> Result<Vec<String>, String> {
     if text.chars().count() > MAX_WORDS_CHARS || text.contains('\0') {
         return Err(format!("must have at most {MAX_WORDS_CHARS} characters, and no NUL"));
     }
-    let (mut words, mut word, mut quote) = (Vec::new(), None::<String>, None);
+    let mut words = Vec::new();
+    let mut word = None::<String>;
+    let mut quote = None;
     let mut characters = text.chars().peekable();
     while let Some(character) = characters.next() {
         match (quote, character) {

@@ -64,8 +64,8 @@ async fn split_multipart(content_type: &str, bytes: Vec<u8>) -> Result<Fields, E
     let mut request =
         Request::builder().header(CONTENT_TYPE, content_type).body(bytes.into()).map_err(invalid)?;
     DefaultBodyLimit::disable().apply(&mut request);
-    let (mut form, mut fields) =
-        (Multipart::from_request(request, &()).await.map_err(invalid)?, Fields::new());
+    let mut form = Multipart::from_request(request, &()).await.map_err(invalid)?;
+    let mut fields = Fields::new();
     while let Some(field) = form.next_field().await.map_err(invalid)? {
         let name = field.name().unwrap_or_default().to_owned();
         fields
@@ -79,7 +79,8 @@ async fn split_multipart(content_type: &str, bytes: Vec<u8>) -> Result<Fields, E
 /// next submission.
 fn nest(fields: Fields) -> Result<Map<String, Value>, Error> {
     check_count(fields.len())?;
-    let (mut given, mut batch) = (Map::new(), Vec::<(String, Map<String, Value>)>::new());
+    let mut given = Map::new();
+    let mut batch = Vec::<(String, Map<String, Value>)>::new();
     for (key, value) in fields {
         let nested =
             key.strip_prefix("submissions[").and_then(|rest| rest.strip_suffix(']')?.split_once("]["));

@@ -76,7 +76,8 @@ impl FromRequestParts<Gateway> for Call {
     type Rejection = Error;
 
     async fn from_request_parts(parts: &mut Parts, gateway: &Gateway) -> Result<Self, Error> {
-        let (uri, headers) = (parts.uri.clone(), &parts.headers);
+        let uri = parts.uri.clone();
+        let headers = &parts.headers;
         let in_query = parameter(&uri, TOKEN);
         let token = header(headers, TOKEN).or(in_query.as_deref()).or_else(|| presented_token(headers));
         let token = token.filter(|token| !token.is_empty()).or_else(|| header(headers, HOSTED_TOKEN));
@@ -88,7 +89,8 @@ impl FromRequestParts<Gateway> for Call {
         let caller = Caller::with_token(gateway, token).await?;
         let admission = Admission::of(&parts.extensions);
         admission.admit(claim_of(&caller.identity))?;
-        let (edition, scratch) = (Edition::of(uri.path()), Scratch::new(admission));
+        let edition = Edition::of(uri.path());
+        let scratch = Scratch::new(admission);
         let others = header(headers, "tokens").map(|text| ("tokens", text.to_owned())).into_iter().collect();
         Ok(Self { gateway: gateway.clone(), caller, edition, scratch, uri, others })
     }

@@ -190,7 +190,8 @@ impl Callback {
                 _ => sleep(POLL_INTERVAL).await,
             }
         };
-        let (own, holder) = (self.shared.gateway.own_client(), Uuid::new_v4().as_u64_pair().1);
+        let own = self.shared.gateway.own_client();
+        let holder = Uuid::new_v4().as_u64_pair().1;
         let postponed = |error: ClientError| format!("{error}; a gateway will try again");
         let mut delivered = Ok(());
         for tried in 0..TRIES {

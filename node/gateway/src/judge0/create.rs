@@ -32,7 +32,8 @@ pub(super) async fn one(
     let given = body::read(&mut call, request).await?;
     let view = call.flag("wait").then(|| call.view()).transpose()?;
     let job = submit(&call, &callbacks, &or_random(key?), 0, given).await?;
-    let (client, token) = (&call.caller.lasting_client(&call.gateway), job.job_id.clone());
+    let client = &call.caller.lasting_client(&call.gateway);
+    let token = job.job_id.clone();
     let Some(view) = view else {
         return Ok(call.scratch.respond(StatusCode::CREATED, json!({ "token": token }).to_string()));
     };
@@ -60,7 +61,8 @@ pub(super) async fn batch(
         if let Some(Value::Array(submissions)) = submissions { submissions } else { Vec::new() };
     let count = submissions.len();
     check_batch_size("submissions", count)?;
-    let (mut entries, mut status) = (Vec::new(), StatusCode::UNPROCESSABLE_ENTITY);
+    let mut entries = Vec::new();
+    let mut status = StatusCode::UNPROCESSABLE_ENTITY;
     for (index, given) in submissions.into_iter().enumerate() {
         let given = if let Value::Object(given) = given { given } else { Map::new() };
         match submit(&call, &callbacks, &key, index, given).await {
@@ -95,7 +97,8 @@ async fn submit(
     index: usize,
     given: Map<String, Value>,
 ) -> Result<v1::Job, Error> {
-    let (owned, ceilings) = (call.clone(), call.gateway.ceilings(call.caller.namespace()).await);
+    let owned = call.clone();
+    let ceilings = call.gateway.ceilings(call.caller.namespace()).await;
     let (mut request, url) = try_blocking(move || job::translate(&owned, given, ceilings)).await??;
     let callback = url.map(|url| callbacks.reserve(call, url)).transpose()?;
     // A key may already have the greatest length of a request id.
@@ -120,7 +123,8 @@ async fn submit(
 fn explain(call: &Call, key: &str, error: ClientError) -> ApiError {
     let is_unconfirmed = error.may_have_taken_effect();
     let error = ApiError::from(error);
-    let (template, namespace) = (&call.config().template, call.caller.namespace());
+    let template = &call.config().template;
+    let namespace = call.caller.namespace();
     let message = match error.reason {
         Reason::TemplateNotFound if template.contains('/') => {
             format!(

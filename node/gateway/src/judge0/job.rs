@@ -27,7 +27,8 @@ pub(super) fn translate(
     given: Map<String, Value>,
     ceilings: Ceilings,
 ) -> Result<(v1::SubmitJobRequest, Option<Url>), Error> {
-    let (config, mut attributes) = (call.config(), Attributes::new(given));
+    let config = call.config();
+    let mut attributes = Attributes::new(given);
     let program = read_program(call, &mut attributes);
     let mut attachment = Attachment {
         settings: String::new(),
@@ -38,8 +39,8 @@ pub(super) fn translate(
         expected_output: attributes.data("expected_output", call.is_base64()),
         additional_files: attributes.data("additional_files", true).filter(|zip| !zip.is_empty()),
     };
-    let (options, arguments) =
-        (attributes.words("compiler_options"), attributes.words("command_line_arguments"));
+    let options = attributes.words("compiler_options");
+    let arguments = attributes.words("command_line_arguments");
     if let Some(program) = program {
         check_program(program, &attachment, &options, &mut attributes);
     }
@@ -57,8 +58,8 @@ pub(super) fn translate(
     let files = attachment.additional_files.as_ref().map(|zip| archive::unpack(zip, &call.scratch));
     let mut files = files.transpose()?.unwrap_or_default();
     let (compile, run) = if let Some(Program::Source(language)) = program {
-        let (path, content) =
-            (language.source_file.clone(), attachment.source_code.clone().unwrap_or_default());
+        let path = language.source_file.clone();
+        let content = attachment.source_code.clone().unwrap_or_default();
         files.insert(path.clone(), v1::JobFile { path, content, ..v1::JobFile::default() });
         (language.compile_command(&options), language.run_command(memory, &arguments))
     } else {

@@ -22,7 +22,8 @@ pub(super) async fn get(call: Call, Path(token): Path<String>) -> Result<Respons
 }
 
 pub(super) async fn batch(call: Call) -> Result<Response, Error> {
-    let (view, tokens) = (call.view()?, call.parameter("tokens").unwrap_or_default());
+    let view = call.view()?;
+    let tokens = call.parameter("tokens").unwrap_or_default();
     let tokens: Vec<_> = tokens.split(',').map(str::trim).filter(|token| !token.is_empty()).collect();
     check_batch_size("tokens", tokens.len())?;
     let mut found = Vec::new();
@@ -39,7 +40,8 @@ pub(super) async fn list(call: Call) -> Result<Response, Error> {
         number
             .ok_or_else(|| Error::bad_request(format!("invalid {name}: {text}; it must be from 1 to {max}")))
     };
-    let (view, page) = (call.view()?, u64::from(number("page", 1, u32::MAX)?));
+    let view = call.view()?;
+    let page = u64::from(number("page", 1, u32::MAX)?);
     let per_page = number("per_page", DEFAULT_PER_PAGE, MAX_PER_PAGE)?;
     let listed = list_jobs(&call, (page - 1) * u64::from(per_page), per_page).await?;
     let mut found = Vec::new();
@@ -88,7 +90,8 @@ pub(super) fn check_batch_size(name: &str, size: usize) -> Result<(), Error> {
 }
 
 async fn list_jobs(call: &Call, offset: u64, limit: u32) -> Result<v1::ListJobsResponse, Error> {
-    let (namespace, tag) = (call.caller.namespace().to_owned(), TAG.to_owned());
+    let namespace = call.caller.namespace().to_owned();
+    let tag = TAG.to_owned();
     let request = v1::ListJobsRequest { namespace, tag, offset, limit, ..v1::ListJobsRequest::default() };
     Ok(call.caller.client.list_jobs(request).await?)
 }

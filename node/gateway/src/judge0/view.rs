@@ -94,7 +94,8 @@ impl View {
         }
         let attachment =
             Attachment::decode(client.read_job_data(&job.namespace, &data).await?).unwrap_or_default();
-        let (view, admission) = (self.clone(), scratch.admission.clone());
+        let view = self.clone();
+        let admission = scratch.admission.clone();
         let write = move || {
             let submission = view.select(&job, &attachment)?;
             drop((job, attachment));
@@ -105,7 +106,8 @@ impl View {
     }
 
     fn select(&self, job: &v1::Job, attachment: &Attachment) -> Result<Map<String, Value>, Error> {
-        let (status, run) = (Status::of(job), status::deciding_run(job));
+        let status = Status::of(job);
+        let run = status::deciding_run(job);
         let compile = job.result.as_ref().and_then(|result| result.compile.as_deref());
         let mut settings: Map<String, Value> = serde_json::from_str(&attachment.settings).unwrap_or_default();
         let mut submission = Map::new();

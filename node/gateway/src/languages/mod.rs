@@ -63,7 +63,8 @@ impl Languages {
 
     fn parse(text: &str) -> Result<Self, String> {
         let tables: BTreeMap<String, Language> = toml::from_str(text).map_err(|error| error.to_string())?;
-        let (mut languages, mut owners) = (BTreeMap::new(), BTreeMap::new());
+        let mut languages = BTreeMap::new();
+        let mut owners = BTreeMap::new();
         for (name, table) in tables {
             let language = table.named(&name).map_err(|error| format!("[{name}]: {error}"))?;
             let ids = language.judge0_ids.iter().map(|id| format!("id {id}"));

@@ -84,10 +84,13 @@ impl Connection {
         let (sender_of_reports, reports) = mpsc::channel(CELL_REPORTS);
         let weak_reports = sender_of_reports.downgrade();
         let outgoing = Outgoing { bytes: outgoing, reports, open: sender_of_reports };
-        let (ended, owned) = (CancellationToken::new(), Arc::new(Mutex::new(slots)));
+        let ended = CancellationToken::new();
+        let owned = Arc::new(Mutex::new(slots));
         let slots = Arc::downgrade(&owned);
         let held = (owned, held, ended.clone().drop_guard());
-        let (key, permit, stopping) = (permit.key.clone(), permit.clone(), gateway.stopping().clone());
+        let key = permit.key.clone();
+        let permit = permit.clone();
+        let stopping = gateway.stopping().clone();
         gateway.tasks().spawn(async move {
             tokio::select! {
                 () = carry(outgoing, writer, reader, incoming) => {}
@@ -171,7 +174,8 @@ async fn carry(
     mut reader: PortReader,
     incoming: mpsc::Sender<Bytes>,
 ) {
-    let (moved, has_request) = (Notify::new(), CancellationToken::new());
+    let moved = Notify::new();
+    let has_request = CancellationToken::new();
     let up = async {
         let requests = async {
             let mut chunks = ReaderStream::with_capacity(bytes, BUFFER_BYTES);
@@ -213,7 +217,8 @@ async fn carry(
 }
 
 async fn dial(permit: &Permit) -> Result<(PortWriter, PortReader), ClientError> {
-    let (client, id) = (&permit.client, permit.key.sandbox_id.as_str());
+    let client = &permit.client;
+    let id = permit.key.sandbox_id.as_str();
     let mut listens_by = None;
     loop {
         let refused =

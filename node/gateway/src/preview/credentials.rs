@@ -92,7 +92,8 @@ fn is_cross_origin(head: &Parts, origin: &Origin) -> bool {
 
 /// Returns the values of the gateway's cookie. The other cookies are joined in one header, as HTTP/1.1 requires.
 fn take_cookies(headers: &mut HeaderMap) -> Vec<String> {
-    let (mut ours, mut others) = (Vec::new(), Vec::new());
+    let mut ours = Vec::new();
+    let mut others = Vec::new();
     let lists = headers.get_all(COOKIE).iter();
     for cookie in lists.flat_map(|list| list.as_bytes().split(|byte| *byte == b';')).map(<[u8]>::trim_ascii) {
         match headers::own_cookie(cookie) {
@@ -110,7 +111,8 @@ fn take_cookies(headers: &mut HeaderMap) -> Vec<String> {
 
 /// Removes the link's parameter. The others keep their order and encoding.
 fn take_link(uri: &mut Uri) -> Result<Option<String>, ApiError> {
-    let (mut link, mut others) = (None, Vec::new());
+    let mut link = None;
+    let mut others = Vec::new();
     for pair in uri.query().into_iter().flat_map(|query| query.split('&')) {
         match pair.split_once('=') {
             Some((LINK_PARAMETER, token)) => link = Some(token.to_owned()),
@@ -143,7 +145,8 @@ mod tests {
 
     #[test]
     fn tokens_are_removed_and_the_applications_credentials_stay() {
-        let (ours, copied) = (format!("a=1; __Host-{COOKIE_NAME}={TOKEN}"), format!("b={TOKEN};c=2"));
+        let ours = format!("a=1; __Host-{COOKIE_NAME}={TOKEN}");
+        let copied = format!("b={TOKEN};c=2");
         let referer = format!("https://example.com/?{LINK_PARAMETER}={TOKEN}");
         let jwt = format!("Bearer a.b{TOKEN}.c");
         let headers = [
@@ -155,7 +158,8 @@ mod tests {
             (TOKEN_HEADER, "mistyped"),
         ];
         let (credentials, head) = taken("GET", &format!("/p?x=%20&{LINK_PARAMETER}=t&y"), &headers);
-        let (link, tokens) = (Some("t".to_owned()), vec![TOKEN.to_owned()]);
+        let link = Some("t".to_owned());
+        let tokens = vec![TOKEN.to_owned()];
         assert_eq!(
             credentials,
             Credentials { link, headers: tokens.clone(), cookies: tokens, is_cross_origin: false }

@@ -45,7 +45,8 @@ const MAX_FORM_BYTES: usize = 1024;
 
 /// The link with which a browser opens a preview. `None`: the gateway has no domain.
 pub(crate) fn url(config: &Config, sandbox_id: &str, port: u16, token: &str) -> Option<String> {
-    let (scheme, domain) = (headers::scheme(config.https), config.domain.as_ref()?);
+    let scheme = headers::scheme(config.https);
+    let domain = config.domain.as_ref()?;
     Some(format!("{scheme}://{port}-{sandbox_id}.{domain}/?{}={token}", credentials::LINK_PARAMETER))
 }
 

@@ -173,7 +173,8 @@ impl Pool {
         // The public limits come first, so that a visitor who waits for one holds nothing that other requests need.
         let limits = [&self.limits.public, &shared.public, &self.limits.all, &shared.all];
         let (limits, queue) = if is_public { (&limits[..], public_queue) } else { (&limits[2..], queue) };
-        let (began, mut slots) = (Instant::now(), Vec::new());
+        let began = Instant::now();
+        let mut slots = Vec::new();
         for limit in limits {
             slots.push(limit.take(queue, began).await?);
         }
@@ -240,7 +241,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn anonymous_visitors_leave_slots_for_tokens_and_users_for_operators() {
-        let (pools, user) = (Pools::new(None), Claim::namespace("team"));
+        let pools = Pools::new(None);
+        let user = Claim::namespace("team");
         let [first, second] = ["first", "second"].map(|id| pools.of("team", id));
         let public = [take_all(&first, &user, true).await, take_all(&second, &user, true).await];
         assert_eq!(public.each_ref().map(Vec::len), [1_008, 336]);
@@ -255,7 +257,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_request_waits_only_behind_recent_ones() {
-        let (pool, user) = (Pools::new(NonZeroU16::new(1)).of("team", "web"), Claim::namespace("team"));
+        let pool = Pools::new(NonZeroU16::new(1)).of("team", "web");
+        let user = Claim::namespace("team");
         let first = pool.slots(&user, true).await.unwrap();
         let finish = async {
             tokio::time::sleep(LONGEST_WAIT / 2).await;

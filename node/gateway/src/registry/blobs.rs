@@ -24,6 +24,7 @@ pub(super) async fn get(
 pub(super) async fn head(call: Call) -> Result<Response, RegistryError> {
     let found = call.keep(&call.reference).await?;
     let blob = found.ok_or_else(|| RegistryError::unknown("BLOB_UNKNOWN", "there is no such blob"))?;
-    let (digest, length) = ([(CONTENT_DIGEST, blob.digest)], [(CONTENT_LENGTH, blob.size_bytes)]);
+    let digest = [(CONTENT_DIGEST, blob.digest)];
+    let length = [(CONTENT_LENGTH, blob.size_bytes)];
     Ok((OPAQUE, digest, length, [(ACCEPT_RANGES, "bytes")]).into_response())
 }

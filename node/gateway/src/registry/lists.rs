@@ -42,7 +42,8 @@ pub(super) async fn catalog(
 }
 
 pub(super) async fn tags(call: Call) -> Result<Response, RegistryError> {
-    let (page, name) = (call.query::<Page>()?, &call.name);
+    let page = call.query::<Page>()?;
+    let name = &call.name;
     let images = call.images().await?;
     if images.is_empty() {
         let message = format!("namespace {} has no image {name}", call.namespace);

@@ -116,7 +116,8 @@ pub(super) async fn images(
     namespace: &str,
     repository: &str,
 ) -> Result<Vec<v1::Image>, RegistryError> {
-    let (namespace, repository) = (namespace.to_owned(), repository.to_owned());
+    let namespace = namespace.to_owned();
+    let repository = repository.to_owned();
     let request = v1::ListImagesRequest { namespace, repository, page_size: 500, ..Default::default() };
     Ok(client.list_images(request).await?.images)
 }

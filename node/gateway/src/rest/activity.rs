@@ -49,8 +49,10 @@ struct ActivityEntry {
 
 impl From<v1::ActivityEntry> for ActivityEntry {
     fn from(wire: v1::ActivityEntry) -> Self {
-        let (kind, status) = (ActivityKind::of(wire.kind()), ActivityStatus::of(wire.status()));
-        let (start_time, duration) = (Time(wire.start_time), Seconds::from_wire(wire.duration));
+        let kind = ActivityKind::of(wire.kind());
+        let status = ActivityStatus::of(wire.status());
+        let start_time = Time(wire.start_time);
+        let duration = Seconds::from_wire(wire.duration);
         let v1::ActivityEntry { id, subject, exit_code, output, output_truncated, size_bytes, error, .. } =
             wire;
         Self {

@@ -217,7 +217,8 @@ struct BuildPage {
 #[cfg_attr(test, utoipa::path(get, path = "/v1/builds", tag = "builds", params(Namespace, ListQuery),
     responses((status = 200, body = BuildPage))))]
 async fn list_builds(call: Call<ListQuery>) -> Result<Json<BuildPage>, ApiError> {
-    let (namespace, ListQuery { page_size, page_token }) = (call.namespace_filter(), call.query);
+    let namespace = call.namespace_filter();
+    let ListQuery { page_size, page_token } = call.query;
     let request = v1::ListBuildsRequest { namespace, page_size, page_token, ..Default::default() };
     let page = call.caller.client.list_builds_page(request).await?;
     Ok(Json(BuildPage { builds: all(page.builds), next_page_token: page.next_page_token }))

@@ -192,7 +192,8 @@ async fn get_cluster(
     let backups = leading.and_then(|member| member.status.as_ref()?.backups.clone()).or(status.backups);
     let is_unconfirmed = status.restored.is_some_and(|restore| !restore.confirmed);
     let problems = problems(&members, has_quorum, is_unconfirmed);
-    let (cluster_id, secured) = (status.cluster_id, status.secured);
+    let cluster_id = status.cluster_id;
+    let secured = status.secured;
     Ok(Json(ClusterHealth {
         cluster_id,
         healthy: problems.is_empty(),

@@ -95,7 +95,8 @@ async fn run_command(
     _key: NoIdempotencyKey,
     Json(request): Json<ExecRequest>,
 ) -> Result<Json<CommandResult>, ApiError> {
-    let (limit, encoding) = (request.output_limit.unwrap_or(DEFAULT_OUTPUT_BYTES), request.encoding);
+    let limit = request.output_limit.unwrap_or(DEFAULT_OUTPUT_BYTES);
+    let encoding = request.encoding;
     if limit > MAX_OUTPUT_BYTES {
         let problem = format!("must be at most {MAX_OUTPUT_BYTES}; stream the command for more output");
         return Err(ApiError::invalid("output_limit", problem));
@@ -115,7 +116,9 @@ async fn collect(
     encoding: Encoding,
     admission: &Admission,
 ) -> Result<CommandResult, ApiError> {
-    let (mut stdout, mut stderr, mut result) = (Vec::new(), Vec::new(), CommandResult::default());
+    let mut stdout = Vec::new();
+    let mut stderr = Vec::new();
+    let mut result = CommandResult::default();
     let exit_code = loop {
         let (chunk, kept, truncated) = match running.next().await? {
             ExecEvent::Stdout(chunk) => (chunk, &mut stdout, &mut result.stdout_truncated),
@@ -131,7 +134,8 @@ async fn collect(
         kept.extend_from_slice(&chunk[..fitting]);
         *truncated |= fitting < chunk.len();
     };
-    let (stdout, stderr) = (encoding.encode(&stdout), encoding.encode(&stderr));
+    let stdout = encoding.encode(&stdout);
+    let stderr = encoding.encode(&stderr);
     Ok(CommandResult { exit_code, stdout, stderr, usage: running.usage(), ..result })
 }
 

@@ -47,7 +47,8 @@ struct FileInfo {
 
 impl From<v1::FileInfo> for FileInfo {
     fn from(wire: v1::FileInfo) -> Self {
-        let (r#type, mode) = (FileType::of(wire.r#type()), format!("{:04o}", wire.mode));
+        let r#type = FileType::of(wire.r#type());
+        let mode = format!("{:04o}", wire.mode);
         let v1::FileInfo { path, name, size_bytes, uid, gid, owner, group, modify_time, link_target, .. } =
             wire;
         Self {

@@ -67,7 +67,8 @@ struct ImagePage {
 #[cfg_attr(test, utoipa::path(get, path = "/v1/images", tag = "images", params(Namespace, ListQuery),
     responses((status = 200, body = ImagePage))))]
 async fn list_images(call: Call<ListQuery>) -> Result<Json<ImagePage>, ApiError> {
-    let (namespace, ListQuery { repository, page_size, page_token }) = (call.namespace_filter(), call.query);
+    let namespace = call.namespace_filter();
+    let ListQuery { repository, page_size, page_token } = call.query;
     let request = v1::ListImagesRequest { namespace, repository, page_size, page_token, read: None };
     let page = call.caller.client.list_images_page(request).await?;
     Ok(Json(ImagePage { images: all(page.images), next_page_token: page.next_page_token }))

@@ -168,7 +168,8 @@ async fn get_logs(
     Path(sandbox): Path<String>,
 ) -> Result<impl IntoResponse, ApiError> {
     let LogQuery { follow, tail_lines, since, timestamps } = call.query;
-    let (r#ref, since) = (Some(call.sandbox(sandbox)), since.map(Into::into));
+    let r#ref = Some(call.sandbox(sandbox));
+    let since = since.map(Into::into);
     let request =
         v1::StreamLogsRequest { r#ref, follow, tail_lines, since, timestamps, ..Default::default() };
     let mut logs = call.client().continued_by(gateway.own_client()).logs(request).await?;

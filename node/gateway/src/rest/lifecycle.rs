@@ -149,7 +149,8 @@ async fn suspend_sandbox(
     IdempotencyKey(request_id): IdempotencyKey,
     Json(options): Json<Precondition>,
 ) -> Result<Json<Sandbox>, ApiError> {
-    let (r#ref, expected_revision) = (Some(call.sandbox(sandbox)), options.expected_revision);
+    let r#ref = Some(call.sandbox(sandbox));
+    let expected_revision = options.expected_revision;
     let response =
         call.client().suspend(v1::SuspendSandboxRequest { request_id, r#ref, expected_revision }).await?;
     Ok(Sandbox::with_warning(response.sandbox, response.warning))
@@ -207,7 +208,8 @@ async fn fork_sandbox(
     if is_id(&name) {
         return Err(ApiError::invalid("name", "must not have the form of a sandbox id"));
     }
-    let (r#ref, ttl) = (Some(call.sandbox(sandbox)), ttl.map(Into::into));
+    let r#ref = Some(call.sandbox(sandbox));
+    let ttl = ttl.map(Into::into);
     let request = v1::ForkSandboxRequest { request_id, r#ref, name, ttl, files_only, ..Default::default() };
     let forked = call.client().with_deadline(FORK_DEADLINE).fork(request).await?;
     Ok((StatusCode::CREATED, Sandbox::json(forked.sandbox)))

@@ -45,13 +45,14 @@ const PATH_PARAMETERS: [(&str, &str, &str); 11] = [
 
 #[test]
 fn the_checked_in_document_is_current() {
-    let (mut router, mut ids) = (OpenApiRouter::new(), BTreeSet::new());
+    let mut router = OpenApiRouter::new();
+    let mut ids = BTreeSet::new();
     for operation in super::operations(crate::judge::routes()) {
         assert!(ids.insert(operation.id), "two handlers are named {}", operation.id);
         router = router.routes(operation.description);
     }
-    let (path, current) =
-        (concat!(env!("CARGO_MANIFEST_DIR"), "/src/rest/openapi.json"), document(router.get_openapi()));
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/src/rest/openapi.json");
+    let current = document(router.get_openapi());
     if env::var_os("UPDATE_OPENAPI").is_some() {
         fs::write(path, format!("{current:#}\n")).unwrap();
     }
@@ -104,7 +105,8 @@ fn complete(operation: &mut Value) {
         let known =
             PATH_PARAMETERS.iter().find(|known| parameter["in"] == "path" && parameter["name"] == known.0);
         if let Some((_, description, example)) = known {
-            (parameter["description"], parameter["example"]) = (json!(description), json!(example));
+            parameter["description"] = json!(description);
+            parameter["example"] = json!(example);
         }
     }
 }

@@ -125,7 +125,8 @@ impl Running {
     pub(super) fn into_events(mut self, encoding: Encoding) -> impl Stream<Item = Result<Event, ApiError>> {
         const NAMES: [&str; 2] = ["stdout", "stderr"];
         async_stream::try_stream! {
-            let (mut held, mut skipped) = ([Vec::new(), Vec::new()], 0);
+            let mut held = [Vec::new(), Vec::new()];
+            let mut skipped = 0;
             let exit_code = loop {
                 let event = self.next().await?;
                 if self.output.skipped() > skipped {

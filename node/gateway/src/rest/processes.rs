@@ -55,7 +55,8 @@ impl From<v1::Process> for Process {
     fn from(wire: v1::Process) -> Self {
         let v1::Process { process_id: id, name, pid, command, uid, detached, autostart, exit_code, .. } =
             wire;
-        let (start_time, usage) = (Time::of(wire.start_time), wire.usage.map(Into::into));
+        let start_time = Time::of(wire.start_time);
+        let usage = wire.usage.map(Into::into);
         Self { id, name, pid, command, uid, start_time, detached, autostart, exit_code, usage }
     }
 }
@@ -116,7 +117,8 @@ async fn start_process(
     Json(request): Json<NewProcess>,
 ) -> Result<(StatusCode, Json<Process>), ApiError> {
     let NewProcess { command, name, envs, working_dir, user, timeout, terminal, autostart } = request;
-    let (stdin, terminal) = (terminal.is_some(), terminal.map(Into::into));
+    let stdin = terminal.is_some();
+    let terminal = terminal.map(Into::into);
     let command =
         Some(v1::ExecCommand { command, envs, working_dir, user, stdin, terminal, ..Default::default() });
     let task = v1::StartTask {
@@ -167,7 +169,8 @@ async fn signal_process(
     _key: NoIdempotencyKey,
     Json(request): Json<Signal>,
 ) -> Result<Json<Process>, ApiError> {
-    let (process, signal) = (Some(process_ref(process)), request.signal.unwrap_or(SIGTERM));
+    let process = Some(process_ref(process));
+    let signal = request.signal.unwrap_or(SIGTERM);
     let task = v1::SignalTask { process, signal, tree: request.tree };
     let signalled = call.client().signal_process(call.sandbox(sandbox), task).await?;
     Ok(Json(signalled.process.unwrap_or_default().into()))

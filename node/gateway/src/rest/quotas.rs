@@ -81,7 +81,8 @@ struct TemplateDefaults {
 
 impl From<v1::Quota> for Quota {
     fn from(wire: v1::Quota) -> Self {
-        let (used, limits) = (wire.used.unwrap_or_default(), wire.limits.unwrap_or_default());
+        let used = wire.used.unwrap_or_default();
+        let limits = wire.limits.unwrap_or_default();
         let v1::SandboxRules {
             defaults,
             max,

@@ -138,7 +138,8 @@ async fn create_template(
     Json(request): Json<NewTemplate>,
 ) -> Result<(StatusCode, Json<Template>), ApiError> {
     let NewTemplate { name, spec, warm_min, warm_max } = request;
-    let (r#ref, spec) = (Some(template_ref(&call, name)), Some(spec.into_wire("spec.")?));
+    let r#ref = Some(template_ref(&call, name));
+    let spec = Some(spec.into_wire("spec.")?);
     let request = v1::CreateTemplateRequest { request_id, r#ref, spec, warm_min, warm_max };
     let created = call.client().create_template(request).await?;
     Ok((StatusCode::CREATED, Json(created.template.unwrap_or_default().into())))

@@ -108,7 +108,9 @@ async fn create_token(
         TokenRole::User => v1::Role::User,
         TokenRole::Viewer => v1::Role::Viewer,
     };
-    let (role, grants, ttl) = (role.into(), all(grants), ttl.map(Into::into));
+    let role = role.into();
+    let grants = all(grants);
+    let ttl = ttl.map(Into::into);
     let request = v1::CreateTokenRequest { name, role, namespace, grants, ttl, ..Default::default() };
     let created = caller.client.create_token(request).await?;
     Ok((

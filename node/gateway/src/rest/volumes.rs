@@ -208,7 +208,8 @@ impl From<v1::VolumeSnapshot> for Snapshot {
         let v1::VolumeSnapshot {
             namespace, name, volume, size_bytes, ready, salvaged_from, uploading, ..
         } = wire;
-        let (id, create_time) = (wire.snapshot_id, Time::of(wire.create_timestamp));
+        let id = wire.snapshot_id;
+        let create_time = Time::of(wire.create_timestamp);
         Self { id, namespace, name, volume, size_bytes, create_time, ready, salvaged_from, uploading }
     }
 }

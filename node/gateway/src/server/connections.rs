@@ -127,7 +127,8 @@ impl Table {
         let mut clients = HashMap::<IpAddr, (usize, u64)>::new();
         for (id, connection) in &self.open {
             let (count, newest) = clients.entry(client_of(connection.remote)).or_default();
-            (*count, *newest) = (*count + 1, (*newest).max(*id));
+            *count = *count + 1;
+            *newest = (*newest).max(*id);
         }
         let own = clients.get(&newcomer).map_or(0, |(count, _)| *count);
         clients.into_values().max().filter(|(count, _)| *count > own + 1).map(|(_, newest)| newest)
@@ -209,7 +210,8 @@ impl Drop for Busy {
     fn drop(&mut self) {
         let mut activity = self.0.activity.lock();
         activity.requests -= 1;
-        (activity.idle_since, activity.timeout) = (Instant::now(), IDLE_TIMEOUT);
+        activity.idle_since = Instant::now();
+        activity.timeout = IDLE_TIMEOUT;
     }
 }
 
@@ -255,7 +257,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_connection_expires_only_without_a_request() {
-        let (connections, began) = (Connections::new(2), Instant::now());
+        let connections = Connections::new(2);
+        let began = Instant::now();
         admit(&connections, "192.0.2.1:1").unwrap().connection.expired().await;
         assert_eq!(began.elapsed().as_secs(), FIRST_REQUEST_TIMEOUT.as_secs());
 

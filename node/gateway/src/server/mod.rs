@@ -144,8 +144,10 @@ impl Server {
             let admitted = connections.admit(remote);
             let refusal = admitted.is_none().then(|| full.clone());
             let Some(place) = admitted.or_else(|| refused.admit(remote)) else { continue };
-            let (connection, server) = (place.connection(), Arc::clone(&self));
-            let (evicted, accepted) = (connection.evicted.clone(), Accepted::new(stream, place));
+            let connection = place.connection();
+            let server = Arc::clone(&self);
+            let evicted = connection.evicted.clone();
+            let accepted = Accepted::new(stream, place);
             self.gateway.tasks().spawn(evicted.run_until_cancelled_owned(async move {
                 server.handshake(accepted.socket().await, connection, refusal).await;
                 server.gateway.stopping().run_until_cancelled(accepted.drain()).await;
@@ -174,7 +176,8 @@ impl Server {
         connection: Arc<Connection>,
         refusal: Option<ApiError>,
     ) {
-        let (routes, of_requests) = (self.routes.clone(), Arc::clone(&connection));
+        let routes = self.routes.clone();
+        let of_requests = Arc::clone(&connection);
         let has_refused = CancellationToken::new();
         let refusal = refusal.map(|error| (error, has_refused.clone()));
         let service = service_fn(move |request| {
@@ -205,7 +208,9 @@ async fn respond(
     request: Request<Incoming>,
     refusal: Option<ApiError>,
 ) -> Result<Response, Infallible> {
-    let (began, busy, remote) = (Instant::now(), connection.begin_request(), connection.remote);
+    let began = Instant::now();
+    let busy = connection.begin_request();
+    let remote = connection.remote;
     let method = request.method().clone();
     let path: String = request.uri().path().chars().take(LOGGED_PATH_CHARS).collect();
     let mut request = request_body::checked(request);
@@ -216,7 +221,8 @@ async fn respond(
         None => routes.serve(request).await,
     };
     if path != HEALTH_PATH {
-        let (status, micros) = (response.status().as_u16(), began.elapsed().as_micros() as u64);
+        let status = response.status().as_u16();
+        let micros = began.elapsed().as_micros() as u64;
         tracing::info!(target: "sandkeeper_gateway::requests", %remote, %method, path, status, micros, "request");
     }
     if response.status() == StatusCode::SWITCHING_PROTOCOLS {

@@ -73,7 +73,8 @@ mod tests {
 
     /// Reads a body without a length that consists of "part" and then `ending`.
     async fn received(ending: &[u8]) -> Result<Bytes, axum::Error> {
-        let ((mut client, server), (sender, mut requests)) = (duplex(4096), mpsc::channel(1));
+        let (mut client, server) = duplex(4096);
+        let (sender, mut requests) = mpsc::channel(1);
         let service = service_fn(move |request| {
             sender.try_send(checked(request)).unwrap();
             pending::<Result<Response, Infallible>>()
@@ -96,7 +97,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_reset_without_an_error_code_is_not_the_end_of_a_body() {
-        let (end, reset) = (frame(DATA, END_STREAM, 1, &[]), frame(RST_STREAM, 0, 1, &[0; 4]));
+        let end = frame(DATA, END_STREAM, 1, &[]);
+        let reset = frame(RST_STREAM, 0, 1, &[0; 4]);
         assert_eq!(received(&reset).await.unwrap_err().to_string(), "the client has reset the stream");
         let trailers = frame(HEADERS, END_HEADERS | END_STREAM, 1, b"\0\x01a\x01b");
         for ending in [end.clone(), trailers, [end, reset].concat()] {

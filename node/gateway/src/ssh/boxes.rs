@@ -40,7 +40,8 @@ pub(super) enum BoxError {
 
 /// Refers to a sandbox of any namespace by its id.
 pub(super) fn reference(sandbox: &v1::Sandbox) -> v1::SandboxRef {
-    let (sandbox_id, namespace) = (sandbox.sandbox_id.clone(), sandbox.namespace.clone());
+    let sandbox_id = sandbox.sandbox_id.clone();
+    let namespace = sandbox.namespace.clone();
     v1::SandboxRef { sandbox_id, namespace, name: String::new() }
 }
 
@@ -84,7 +85,8 @@ impl Boxes {
     }
 
     pub(super) async fn find(&self, name: &BoxName) -> Result<Option<v1::Sandbox>, BoxError> {
-        let (namespace, full_name) = (self.key.namespace.clone(), format!("{}{name}", self.prefix()));
+        let namespace = self.key.namespace.clone();
+        let full_name = format!("{}{name}", self.prefix());
         let target = v1::SandboxRef { namespace, name: full_name, sandbox_id: String::new() };
         let sandbox = match self.client.get(target, v1::ReadOptions::default()).await {
             Ok(found) => found.sandbox.unwrap_or_default(),
@@ -105,7 +107,8 @@ impl Boxes {
     }
 
     pub(super) async fn list(&self) -> Result<BTreeMap<BoxName, v1::Sandbox>, BoxError> {
-        let (namespace, label_selector) = (self.key.namespace.clone(), self.labels());
+        let namespace = self.key.namespace.clone();
+        let label_selector = self.labels();
         let request = v1::ListSandboxesRequest { namespace, label_selector, ..Default::default() };
         let all = self.client.list_all(request).await?.sandboxes.into_iter();
         let live = all.filter(|sandbox| sandbox.phase() != v1::Phase::Terminating);

@@ -72,7 +72,8 @@ pub(super) async fn serve(
     let close_channels = closed.clone().drop_guard();
     let (logged_in, user) = oneshot::channel();
     let Ok(local) = stream.local_addr() else { return };
-    let (addresses, readers) = (Addresses { remote, local }, Readers::default());
+    let addresses = Addresses { remote, local };
+    let readers = Readers::default();
     let handler = Handler::new(Arc::clone(&logins), addresses, readers.clone(), closed, logged_in);
     let greeting = timeout(GREETING_TIMEOUT, Box::pin(start_stream(protocol, stream, handler)));
     let Some(Ok(Ok((handle, session)))) = stopping.run_until_cancelled(greeting).await else { return };

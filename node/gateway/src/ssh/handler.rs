@@ -330,7 +330,8 @@ impl russh::server::Handler for Handler {
                 return Ok(());
             }
         };
-        let (closed, connection) = (self.open(channel.id(), true), session.handle());
+        let closed = self.open(channel.id(), true);
+        let connection = session.handle();
         let link = Link {
             addresses: Addresses { remote: self.remote, local: self.local },
             reader_gone: self.readers.add(channel.id(), session),

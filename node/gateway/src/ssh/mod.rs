@@ -111,7 +111,8 @@ async fn follow_host_key(gateway: &Gateway, from_file: Option<HostKey>, protocol
 }
 
 async fn accept(listener: TcpListener, logins: &Arc<Logins>, mut protocol: watch::Receiver<Protocol>) {
-    let (tasks, refusals) = (logins.gateway().tasks(), Arc::new(Semaphore::new(REFUSALS)));
+    let tasks = logins.gateway().tasks();
+    let refusals = Arc::new(Semaphore::new(REFUSALS));
     let mut incoming = sandkeeper_transport::incoming(listener);
     while let Some(accepted) = incoming.next().await {
         let stream = match accepted {

@@ -91,7 +91,8 @@ impl Start<'_> {
     }
 
     async fn drive(&self) -> Result<v1::Sandbox, BoxError> {
-        let (mut attempts, mut create) = (Attempts::default(), self.create);
+        let mut attempts = Attempts::default();
+        let mut create = self.create;
         loop {
             let step = match self.boxes.find(self.name).await? {
                 Some(sandbox) => {
@@ -120,7 +121,8 @@ impl Start<'_> {
         if let (Some(sandbox), Some(output), true) =
             (&created, self.output, self.boxes.has_unexpected_namespace())
         {
-            let (name, namespace) = (self.name, &sandbox.namespace);
+            let name = self.name;
+            let namespace = &sandbox.namespace;
             report(
                 output,
                 &format!("created box {name} in namespace {namespace}, whose tokens can access it"),
@@ -136,7 +138,8 @@ impl Start<'_> {
         sandbox: v1::Sandbox,
         attempts: &mut Attempts,
     ) -> Result<Option<v1::Sandbox>, BoxError> {
-        let (name, has_memory) = (self.name, !sandbox.saved_on_machine.is_empty());
+        let name = self.name;
+        let has_memory = !sandbox.saved_on_machine.is_empty();
         let discards_memory = self.cold && has_memory;
         // Its kept files may be damaged.
         let cannot_start =
@@ -144,7 +147,8 @@ impl Start<'_> {
         let restarts_fresh = cannot_start || matches!(sandbox.phase(), Phase::Running | Phase::Suspended);
         match sandbox.phase() {
             _ if restarts_fresh && self.cold && !has_memory && !attempts.has_started => {
-                let (r#ref, expected_revision) = (Some(reference(&sandbox)), sandbox.revision);
+                let r#ref = Some(reference(&sandbox));
+                let expected_revision = sandbox.revision;
                 let request = v1::StopSandboxRequest { r#ref, expected_revision, ..Default::default() };
                 self.boxes.client().stop(request).await?;
                 Ok(None)
@@ -212,7 +216,8 @@ impl Start<'_> {
                 Phase::Failed => "has failed",
                 _ => "was stopped",
             };
-            let (name, cause) = (self.name, cause(&sandbox.reason));
+            let name = self.name;
+            let cause = cause(&sandbox.reason);
             report(
                 output,
                 &format!("box {name} {what} ({cause}); starting it with the files on its volumes"),
@@ -262,14 +267,17 @@ impl Start<'_> {
     async fn show_progress(&self) -> Infallible {
         let Some(output) = self.output else { return std::future::pending().await };
         let began = Instant::now();
-        let (mut shown, mut shown_at) = ("", began);
+        let mut shown = "";
+        let mut shown_at = began;
         loop {
             sleep(PROGRESS_INTERVAL).await;
             let Ok(Some(sandbox)) = self.boxes.find(self.name).await else { continue };
             let Some(status) = progress(&sandbox) else { continue };
             if status != shown || shown_at.elapsed() >= PROGRESS_REPEAT {
-                (shown, shown_at) = (status, Instant::now());
-                let (waited, limit) = (began.elapsed().as_secs(), START_TIMEOUT.as_secs());
+                shown = status;
+                shown_at = Instant::now();
+                let waited = began.elapsed().as_secs();
+                let limit = START_TIMEOUT.as_secs();
                 report(output, &format!("box {} {status} ({waited} s of at most {limit} s)", self.name))
                     .await;
             }

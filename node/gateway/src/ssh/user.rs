@@ -128,7 +128,8 @@ impl User {
         name: &BoxName,
         request: &Request,
     ) -> Result<Option<u32>, BoxError> {
-        let (output, mut attempt) = (session.output(), 1);
+        let output = session.output();
+        let mut attempt = 1;
         let start = self.start(name, Some(&output));
         loop {
             let sandbox = tokio::select! {

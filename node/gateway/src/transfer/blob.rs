@@ -54,6 +54,7 @@ pub(crate) async fn download_blob(
     let body = stream(gateway, Source { first: Bytes::new(), rest, left: Some(end - start), encoder: None });
     let status = if range.is_some() { StatusCode::PARTIAL_CONTENT } else { StatusCode::OK };
     let part = range.map(|_| (CONTENT_RANGE, format!("bytes {start}-{}/{size}", end - 1)));
-    let (length, ranges) = ([(CONTENT_LENGTH, end - start)], [(ACCEPT_RANGES, "bytes")]);
+    let length = [(CONTENT_LENGTH, end - start)];
+    let ranges = [(ACCEPT_RANGES, "bytes")];
     Ok((status, OPAQUE, length, ranges, AppendHeaders(part), body).into_response())
 }

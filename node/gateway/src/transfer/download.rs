@@ -48,14 +48,16 @@ pub(crate) async fn download(
     headers: &HeaderMap,
     mut reader: FileReader,
 ) -> Result<Response, ApiError> {
-    let (mut first, mut is_whole) = (Vec::new(), false);
+    let mut first = Vec::new();
+    let mut is_whole = false;
     while !is_whole && first.len() < READ_AHEAD_BYTES {
         match next(&mut reader).await? {
             Some(chunk) => first.extend_from_slice(&chunk),
             None => is_whole = true,
         }
     }
-    let (size, disposition) = (reader.file().size_bytes, [disposition(&reader)]);
+    let size = reader.file().size_bytes;
+    let disposition = [disposition(&reader)];
     let length = if is_whole {
         Some(first.len() as u64)
     } else {

@@ -39,7 +39,8 @@ pub(crate) fn unsatisfiable(size: u64) -> Response {
 pub(crate) fn download_part(gateway: &Gateway, reader: FileReader, part: Range<u64>) -> Response {
     // The file may have changed since the range was chosen.
     let size = reader.file().size_bytes;
-    let (start, end) = (part.start, part.end.min(size));
+    let start = part.start;
+    let end = part.end.min(size);
     if start >= end {
         return unsatisfiable(size);
     }

@@ -103,7 +103,8 @@ fn receive(body: Body, declared: Option<u64>) -> impl Stream<Item = Result<Bytes
         ApiError::new(Reason::UploadTimeout, message)
     };
     async_stream::try_stream! {
-        let (mut chunks, mut received) = (body.into_data_stream(), 0);
+        let mut chunks = body.into_data_stream();
+        let mut received = 0;
         while let Some(chunk) = timeout(STALL_TIMEOUT, chunks.next()).await.map_err(stalled)? {
             let chunk = chunk.map_err(|error| ApiError::invalid("body", format!("could not be read: {error}")))?;
             received += chunk.len() as u64;
@@ -121,7 +122,8 @@ fn decompress(
 ) -> impl Stream<Item = Result<Bytes, ApiError>> {
     let invalid = |error: std::io::Error| ApiError::invalid("body", format!("is not valid gzip: {error}"));
     async_stream::try_stream! {
-        let (mut compressed, mut decoder) = (pin!(compressed), MultiGzDecoder::new(Vec::new()));
+        let mut compressed = pin!(compressed);
+        let mut decoder = MultiGzDecoder::new(Vec::new());
         while let Some(chunk) = compressed.next().await {
             let mut chunk = chunk?;
             while !chunk.is_empty() {

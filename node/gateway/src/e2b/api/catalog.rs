@@ -36,7 +36,8 @@ pub(super) struct Tagged {
 impl From<v1::Template> for Tagged {
     fn from(template: v1::Template) -> Self {
         let built = template.spec.as_ref().and_then(|spec| {
-            let (name, tags) = (spec.labels.get(TEMPLATE_LABEL)?, spec.labels.get(TAGS_LABEL)?);
+            let name = spec.labels.get(TEMPLATE_LABEL)?;
+            let tags = spec.labels.get(TAGS_LABEL)?;
             let mut names = tags.split(',').map(|tag| TemplateName::tagged(name, tag));
             Some((
                 names.find(|name| name.template() == template.name)?,

@@ -112,7 +112,8 @@ pub(super) async fn create(
     let rules = gateway.rules(caller.namespace()).await;
     request.labels.extend(network.labels(gateway.config(), &rules)?);
     let names = vec![request.name.clone()];
-    let (owner, _connected) = (caller.clone(), queue.disconnected.clone().drop_guard());
+    let owner = caller.clone();
+    let _connected = queue.disconnected.clone().drop_guard();
     // The caller of a repeatable request may ask for the first sandbox again, and a lost sandbox keeps its volumes.
     let replacements = Replacements::new(!creation.repeatable && request.volumes.is_empty());
     let work = Box::pin(queue.run(caller.client.clone(), move |queue_timeout| {

@@ -69,7 +69,8 @@ impl Creation {
         work: impl Future<Output = Result<T, ApiError>> + Send + 'static,
     ) -> Result<T, ApiError> {
         let (mut respond, response) = oneshot::channel();
-        let (caller, repeatable) = (caller.clone(), self.repeatable);
+        let caller = caller.clone();
+        let repeatable = self.repeatable;
         gateway.tasks().spawn(in_current_trace(async move {
             let discard_all = || join_all(names.iter().map(|name| discard(&caller, name.clone())));
             let mut work = pin!(work);

@@ -91,8 +91,10 @@ pub(super) async fn connect(
     let sandbox = sandbox::enter(&caller, &id).await?;
     let status =
         if State::of(&sandbox) == Some(State::Paused) { StatusCode::CREATED } else { StatusCode::OK };
-    let (timeout, reboot) = (sandbox::lifetime(request.timeout), request.memory == Some(false));
-    let (client, disconnected) = (caller.client.clone(), queue.disconnected.clone());
+    let timeout = sandbox::lifetime(request.timeout);
+    let reboot = request.memory == Some(false);
+    let client = caller.client.clone();
+    let disconnected = queue.disconnected.clone();
     let _connected = disconnected.clone().drop_guard();
     let work = Box::pin(queue.run(client.clone(), move |queue_timeout| {
         run(client.clone(), sandbox.clone(), timeout, reboot, queue_timeout, disconnected.clone())
@@ -193,7 +195,8 @@ async fn read(client: &Client, id: &str) -> Result<v1::Sandbox, ClientError> {
 async fn withdraw(client: &Client, id: &str) -> Result<(), ClientError> {
     let sandbox = read(client, id).await?;
     if sandbox.phase() == Phase::Pending {
-        let (r#ref, expected_revision) = (Some(by_id(id)), sandbox.revision);
+        let r#ref = Some(by_id(id));
+        let expected_revision = sandbox.revision;
         client.suspend(v1::SuspendSandboxRequest { r#ref, expected_revision, ..Default::default() }).await?;
     }
     Ok(())

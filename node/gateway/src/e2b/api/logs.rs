@@ -105,7 +105,8 @@ pub(super) async fn lines(
 
 async fn read(caller: &Caller, id: &str, filter: Filter) -> Result<VecDeque<Entry>, ApiError> {
     let mut page = Page::new(filter)?;
-    let (found, now) = (sandbox::find(caller, id).await, Timestamp::now());
+    let found = sandbox::find(caller, id).await;
+    let now = Timestamp::now();
     let request = v1::GetActivityRequest { r#ref: Some(by_id(id)), ..Default::default() };
     let activity = match caller.client.activity(request).await {
         // An older cluster has no activity, and `found` has the error for a wrong id.
@@ -189,7 +190,8 @@ async fn read_log(caller: &Caller, id: &str, page: &mut Page) -> Result<(), ApiE
 /// One entry for the start of a command, cell or transfer, and one for its end.
 fn of_activity(entry: &v1::ActivityEntry) -> Vec<Entry> {
     let word = |name: &str| name.rsplit('_').next().unwrap_or_default().to_lowercase();
-    let (kind, status) = (word(entry.kind().as_str_name()), entry.status());
+    let kind = word(entry.kind().as_str_name());
+    let status = entry.status();
     let at = |millis: i64| {
         Timestamp::from_millisecond(millis.saturating_add(entry.start_time / 1_000_000)).unwrap_or_default()
     };

@@ -64,7 +64,8 @@ pub(super) async fn all(caller: &Caller) -> Result<Vec<v1::Secret>, ApiError> {
 
 /// Selects a secret by its id or name. E2B's names are in lower case, but those of `sandkeeper secret set` need not be.
 pub(super) fn select<'a>(secrets: &'a [v1::Secret], text: &str) -> Option<&'a v1::Secret> {
-    let (id, lower) = (text.strip_prefix(ID_PREFIX), text.to_ascii_lowercase());
+    let id = text.strip_prefix(ID_PREFIX);
+    let lower = text.to_ascii_lowercase();
     let exact = secrets.iter().find(|secret| secret.name == text || Some(secret.secret_id.as_str()) == id);
     exact.or_else(|| secrets.iter().find(|secret| secret.name == lower))
 }
@@ -154,7 +155,8 @@ async fn set(
 }
 
 async fn delete(caller: Caller, Path(id): Path<String>) -> Result<StatusCode, ApiError> {
-    let (namespace, name) = (caller.namespace().to_owned(), find(&caller, &id).await?.name);
+    let namespace = caller.namespace().to_owned();
+    let name = find(&caller, &id).await?.name;
     caller
         .client
         .delete_secret(v1::DeleteSecretRequest { namespace, name, request_id: String::new() })

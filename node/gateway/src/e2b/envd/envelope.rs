@@ -72,7 +72,8 @@ mod tests {
 
     /// The messages of `bytes` if they arrive in pieces of `size`, and the status of the error that ends them.
     fn decode(bytes: &[u8], size: usize) -> (Vec<Bytes>, Option<u16>) {
-        let (mut decoder, mut messages) = (Decoder::default(), Vec::new());
+        let mut decoder = Decoder::default();
+        let mut messages = Vec::new();
         for piece in bytes.chunks(size) {
             decoder.push(piece);
             while let Some(next) = decoder.next_message().transpose() {

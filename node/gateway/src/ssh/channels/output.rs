@@ -78,7 +78,8 @@ impl Output {
         match exit {
             Exit::Status(code) => _ = self.channel.exit_status(code).await,
             Exit::Signal(number) => {
-                let (id, name) = (self.channel.id(), signals::name(number));
+                let id = self.channel.id();
+                let name = signals::name(number);
                 let _ =
                     self.connection.exit_signal_request(id, name, false, String::new(), String::new()).await;
             }

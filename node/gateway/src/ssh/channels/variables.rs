@@ -21,7 +21,8 @@ impl Addresses {
     /// The variables as sshd sets them.
     pub(super) fn variables(self) -> [(String, String); 2] {
         let words = |address: SocketAddr| format!("{} {}", address.ip().to_canonical(), address.port());
-        let (remote, local) = (words(self.remote), words(self.local));
+        let remote = words(self.remote);
+        let local = words(self.local);
         [
             ("SSH_CLIENT".to_owned(), format!("{remote} {}", self.local.port())),
             ("SSH_CONNECTION".to_owned(), format!("{remote} {local}")),

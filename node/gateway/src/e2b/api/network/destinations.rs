@@ -87,7 +87,8 @@ fn parse_list(field: &str, entries: &[String]) -> Result<(Vec<Ipv4Net>, Vec<Rule
     if entries.len() > MAX_ENTRIES {
         return Err(ApiError::invalid(field, format_args!("must have at most {MAX_ENTRIES} entries")));
     }
-    let (mut networks, mut names) = (Vec::new(), Vec::new());
+    let mut networks = Vec::new();
+    let mut names = Vec::new();
     for entry in entries {
         match entry.parse::<Rule>().map_err(|problem| ApiError::invalid(field, problem))? {
             Rule::Network(IpNet::V4(network)) => networks.push(network),
@@ -188,7 +189,9 @@ mod tests {
         test_fuzz::fuzz_text!("E2B's network options", samples, |text: &str| {
             let (allow, deny) = text.split_once(';').unwrap_or(("", text));
             let Ok(given) = parse(allow, deny, true) else { return false };
-            let (rules, allow, deny) = (egress(allow, deny, &RuleSet::default()), list(allow), list(deny));
+            let rules = egress(allow, deny, &RuleSet::default());
+            let allow = list(allow);
+            let deny = list(deny);
             let edges =
                 given.allowed.iter().chain(&given.denied).flat_map(|net| [net.network(), net.broadcast()]);
             for address in

@@ -186,7 +186,8 @@ impl Dockerfile {
     }
 
     fn env(&mut self, pairs: &[String]) -> Result<Vec<String>, String> {
-        let (mut lines, mut assignments) = (Vec::new(), Vec::new());
+        let mut lines = Vec::new();
+        let mut assignments = Vec::new();
         for (name, character) in LINE_BREAKS {
             if pairs.iter().any(|text| text.contains(character)) {
                 self.recipe.args.insert(name.to_owned(), character.to_string());

@@ -64,12 +64,14 @@ pub(super) async fn link(
     uri: Uri,
     headers: HeaderMap,
 ) -> Result<(StatusCode, Json<Value>), ApiError> {
-    let (name, alias) = (TemplateName::parse("templateID", &id)?.name, alias(&hash)?);
+    let name = TemplateName::parse("templateID", &id)?.name;
+    let alias = alias(&hash)?;
     let host = uri.authority().map(Authority::as_str).or_else(|| header(&headers, HOST.as_str()));
     let host = host.ok_or_else(|| ApiError::invalid("Host", "is required"))?;
     // This also checks that the caller may upload.
     let present = !keep(&caller, vec![alias.clone()]).await?.is_empty();
-    let (namespace, expires) = (caller.namespace(), Timestamp::now().as_second() + LINK_SECONDS);
+    let namespace = caller.namespace();
+    let expires = Timestamp::now().as_second() + LINK_SECONDS;
     let signature = caller.issue(&gateway, Purpose::BuildFiles, &subject(namespace, &alias, expires));
     let scheme = if gateway.config().https { "https" } else { "http" };
     let query = format!("namespace={namespace}&expires={expires}&signature={signature}");

@@ -166,7 +166,8 @@ fn describe(tags: &[Tagged]) -> Value {
     else {
         return Value::Null;
     };
-    let (name, build) = (&main.name.name, current_build(main));
+    let name = &main.name.name;
+    let build = current_build(main);
     let created = || tags.iter().map(|tagged| tagged.template.create_timestamp);
     let pools = tags.iter().filter_map(|tagged| tagged.template.pool.as_ref());
     let stored: Vec<_> =

@@ -105,7 +105,8 @@ pub(super) async fn create(
     let mut names = BTreeSet::from([snapshots::without_default_tag(given).to_owned()]);
     catalog::require_own(&caller, given).await?;
     let ceilings = gateway.ceilings(caller.namespace()).await;
-    let (order, build_id) = (Order::new(request, ceilings)?, Uuid::new_v4());
+    let order = Order::new(request, ceilings)?;
+    let build_id = Uuid::new_v4();
     names.extend(order.names().iter().map(TemplateName::to_string));
     for name in names {
         if !snapshots::named(&caller, &name).await?.is_empty() {

@@ -28,7 +28,8 @@ pub(super) async fn assign(
     caller: Caller,
     Json(request): Json<Assignment>,
 ) -> Result<(StatusCode, Json<Value>), ApiError> {
-    let (target, tags) = (TemplateName::parse("target", &request.target)?, parse_tags(&request.tags)?);
+    let target = TemplateName::parse("target", &request.target)?;
+    let tags = parse_tags(&request.tags)?;
     catalog::require_own(&caller, &request.target).await?;
     let mut spec = catalog::spec(&caller, &target).await?;
     let Some(build_id) = spec.labels.get(BUILD_LABEL).cloned() else {

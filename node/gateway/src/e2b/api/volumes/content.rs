@@ -171,7 +171,8 @@ impl Target {
     /// Changes the owner and the mode, for which the file API has no call, and describes the result.
     async fn apply(&self, Attributes { uid, gid, mode }: Attributes) -> Result<Json<Entry>, ApiError> {
         if uid.or(gid).is_some() {
-            let (uid, gid) = (uid.map(|uid| uid.to_string()), gid.map(|gid| format!(":{gid}")));
+            let uid = uid.map(|uid| uid.to_string());
+            let gid = gid.map(|gid| format!(":{gid}"));
             self.run(&["chown", "-h", &format!("{}{}", uid.unwrap_or_default(), gid.unwrap_or_default())])
                 .await?;
         }
@@ -193,7 +194,8 @@ impl Target {
         let task = ExecTask::Command(v1::ExecCommand { command, ..Default::default() });
         let exec = self.client.exec(by_id(&self.mounted.sandbox_id), task).await.map_err(failed)?;
         let (_input, mut output) = exec.split();
-        let (mut text, deadline) = (Vec::new(), tokio::time::Instant::now() + PROGRAM_TIMEOUT);
+        let mut text = Vec::new();
+        let deadline = tokio::time::Instant::now() + PROGRAM_TIMEOUT;
         while let Ok(event) = tokio::time::timeout_at(deadline, output.next()).await {
             match event.map_err(failed)? {
                 ExecEvent::Exited(0) => return Ok(()),

@@ -149,7 +149,8 @@ async fn start_helper(gateway: &Gateway, client: &Client, volume: &v1::Volume) -
 /// Renews a helper's expiry until the result is dropped.
 async fn keep_alive(gateway: &Gateway, client: &Client, helper: v1::Sandbox) -> Result<DropGuard, ApiError> {
     let mut helper = sandbox::update(client, helper, renewal).await?;
-    let (client, unused): (_, CancellationToken) = (client.clone(), gateway.stopping().child_token());
+    let client: _ = client.clone();
+    let unused: CancellationToken = gateway.stopping().child_token();
     gateway.tasks().spawn(unused.clone().run_until_cancelled_owned(async move {
         loop {
             tokio::time::sleep(RENEWAL_INTERVAL).await;

@@ -75,7 +75,8 @@ impl Feeder<'_> {
         &mut self,
         step: impl Future<Output = Result<T, MultipartError>>,
     ) -> Result<T, ApiError> {
-        let (mut step, mut fed) = (pin!(step), 0);
+        let mut step = pin!(step);
+        let mut fed = 0;
         loop {
             if let Some(done) = step.as_mut().now_or_never() {
                 return done.map_err(|error| {
@@ -121,7 +122,8 @@ mod tests {
         let mut content = stream::iter(chunks.map(Ok)).boxed();
         block_on(async {
             let content_type = HeaderValue::from_static("multipart/form-data; boundary=B");
-            let (mut parts, mut files) = (Parts::new(content_type, &mut content).await?, Vec::new());
+            let mut parts = Parts::new(content_type, &mut content).await?;
+            let mut files = Vec::new();
             while let Some(part) = parts.next().await? {
                 let chunks: Vec<_> = part.content.try_collect().await?;
                 files.push((part.file_name.unwrap_or_default(), chunks.concat()));

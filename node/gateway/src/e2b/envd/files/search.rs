@@ -37,7 +37,8 @@ pub(super) async fn find(
     let address = audit::address().map(|address| address.to_string()).unwrap_or_default();
     let _place = signers.cluster_queue.take(&Claim::namespace(&address)).map_err(|_| overloaded())?;
     let turn = timeout(gateway.own_client().deadline(), signers.cluster_turn.clone().lock_owned()).await;
-    let (turn, owned) = (turn.map_err(|_| overloaded())?, gateway.clone());
+    let turn = turn.map_err(|_| overloaded())?;
+    let owned = gateway.clone();
     // A task holds the turn, so that a client cannot skip the pause by disconnecting.
     let search = gateway.tasks().spawn(async move {
         let began = Instant::now();
@@ -64,7 +65,8 @@ async fn search_cluster(
         Err(error) if error.code() == Some(Code::Unimplemented) => return Ok(None),
         listed => listed?,
     };
-    let (key, matches) = (gateway.key(), matcher(&url));
+    let key = gateway.key();
+    let matches = matcher(&url);
     let found = try_blocking(move || derive(&key, &listed, matches)).await.ok().flatten();
     let Some((id, token)) = found else { return Ok(of_other_gateway(gateway, url).await?.map(|(id, _)| id)) };
     signers.remember(&id, &token);

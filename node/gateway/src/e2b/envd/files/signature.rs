@@ -62,7 +62,8 @@ impl SignedUrl<'_> {
         };
         let url = self.describe(sandbox_id, signature);
         let is_signer = search::matcher(&url);
-        let (key, sandbox_id) = (gateway.key(), sandbox_id.to_owned());
+        let key = gateway.key();
+        let sandbox_id = sandbox_id.to_owned();
         let search = move || {
             let issuers = tokens.iter().map(|token| Issuer::new(&token.token_id, &token.grants));
             issuers

@@ -142,7 +142,8 @@ pub(super) async fn poll(
     let request =
         v1::PollWatcherRequest { sandbox: Some(access.sandbox.clone()), watcher_id: request.watcher_id };
     let polled = call(&access, || access.client.poll_watcher(request.clone())).await?;
-    let (top, mut events) = (polled.file.unwrap_or_default().path, Vec::new());
+    let top = polled.file.unwrap_or_default().path;
+    let mut events = Vec::new();
     for event in &polled.events {
         events.extend(convert(&top, event)?);
     }
