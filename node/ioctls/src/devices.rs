@@ -51,7 +51,9 @@ pub fn allow_only(group: BorrowedFd<'_>, devices: &[(u32, Option<u32>)]) -> io::
 
 fn compile(devices: &[(u32, Option<u32>)]) -> Vec<Instruction> {
     // Register 1 points to three words: the access and the kind of device, and its two numbers.
-    let (kind, major, minor) = (2, 3, 4);
+    let kind = 2;
+    let major = 3;
+    let minor = 4;
     let load = |register: u8, offset| Instruction(0x61, 0x10 | register, offset, 0);
     let mask = |register, bits| Instruction(0x57, register, 0, bits);
     let skip_unless = |register, value, count| Instruction(0x55, register, count, value);

@@ -54,7 +54,8 @@ fn mount_setattr(
         if is_private_tree { u64::from(MountPropagationFlags::PRIVATE.bits()) } else { 0 },
         users.map_or(0, |users| users.as_raw_fd() as u64),
     ];
-    let (mount, size) = (mount.as_raw_fd(), size_of_val(&attributes));
+    let mount = mount.as_raw_fd();
+    let size = size_of_val(&attributes);
     // SAFETY: the call only reads the terminated path and `size` bytes of the attributes.
     let result = unsafe {
         libc::syscall(

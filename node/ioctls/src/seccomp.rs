@@ -20,7 +20,8 @@ pub fn listen(mut program: BpfProgram) -> io::Result<OwnedFd> {
     }
     let len = program.len().try_into().map_err(io::Error::other)?;
     let filter = sock_fprog { len, filter: program.as_mut_ptr().cast() };
-    let (mode, flags) = (libc::SECCOMP_SET_MODE_FILTER, libc::SECCOMP_FILTER_FLAG_NEW_LISTENER);
+    let mode = libc::SECCOMP_SET_MODE_FILTER;
+    let flags = libc::SECCOMP_FILTER_FLAG_NEW_LISTENER;
     // SAFETY: The kernel only reads `filter` and its `len` instructions, which have the layout of `struct sock_filter`.
     let listener = unsafe { libc::syscall(libc::SYS_seccomp, mode, flags, &raw const filter) };
     if listener < 0 {
