@@ -40,7 +40,8 @@ where
     }
     let write = Arc::new(write);
     let writes = load.run(move |caller, due| {
-        let (write, stamp) = (Arc::clone(&write), due.duration_since(start).as_micros().to_string());
+        let write = Arc::clone(&write);
+        let stamp = due.duration_since(start).as_micros().to_string();
         async move { write(caller, stamp).await.map(|()| 1) }
     });
     let writes = writes.await?;

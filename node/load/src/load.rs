@@ -185,7 +185,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_closed_loop_measures_each_request_alone() {
-        let (load, start) = (load(None), Instant::now());
+        let load = load(None);
+        let start = Instant::now();
         let found = load.run(move |caller, due| async move {
             tokio::time::sleep(Duration::from_millis(200)).await;
             if caller == 0 && due == start { Err("UNREACHABLE".to_owned()) } else { Ok(3) }

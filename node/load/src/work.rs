@@ -86,7 +86,8 @@ impl Work {
 
 async fn creates(target: Target, load: Load) -> Result<Found, LoadError> {
     let found = load.run(move |caller, _| {
-        let (client, create) = (target.client(caller).clone(), target.create());
+        let client = target.client(caller).clone();
+        let create = target.create();
         async move { client.create(create).await.map(|_| 1).map_err(|error| code(&error)) }
     });
     Ok(found.await?)
@@ -132,7 +133,8 @@ async fn reads(target: Target, load: Load, consistency: v1::Consistency) -> Resu
     };
     let id = sandbox.sandbox.unwrap_or_default().sandbox_id;
     let found = load.run(move |caller, _| {
-        let (client, wanted) = (target.client(caller).clone(), by_id(id.clone()));
+        let client = target.client(caller).clone();
+        let wanted = by_id(id.clone());
         async move { client.get(wanted, options).await.map(|_| 1).map_err(|error| code(&error)) }
     });
     Ok(found.await?)
@@ -143,7 +145,8 @@ async fn streams(target: &Target, load: Load) -> Result<Found, LoadError> {
     if load.rate.is_some() {
         return Err(LoadError::Rate);
     }
-    let (began, mut callers) = (Instant::now(), JoinSet::new());
+    let began = Instant::now();
+    let mut callers = JoinSet::new();
     for caller in 0..load.callers {
         callers.spawn(one_stream(target.clone(), caller, began + load.duration));
     }
@@ -207,7 +210,8 @@ async fn watches(target: Target, load: Load) -> Result<Found, LoadError> {
     let watchers: Vec<stream::BoxStream<'static, _>> = watchers.collect();
     let writers = Load { callers: WRITERS, ..load };
     let found = fan_out(writers, watchers, move |caller, stamp| {
-        let (client, create) = (target.client(caller).clone(), target.create_named(&stamp));
+        let client = target.client(caller).clone();
+        let create = target.create_named(&stamp);
         async move { client.create(create).await.map(drop).map_err(|error| code(&error)) }
     });
     Ok(found.await?)
