@@ -12,7 +12,9 @@ pub(crate) fn expand(mut service: ItemImpl) -> syn::Result<Tokens> {
     let Some((_, name, _)) = &service.trait_ else {
         return Err(Error::new_spanned(&service.self_ty, "expected `impl Service for Type`"));
     };
-    let (server, mut declarations, mut bodies) = (&service.self_ty, Vec::new(), Vec::new());
+    let server = &service.self_ty;
+    let mut declarations = Vec::new();
+    let mut bodies = Vec::new();
     for item in &mut service.items {
         let ImplItem::Fn(ImplItemFn { attrs, sig, block, .. }) = item else { continue };
         let inputs: Vec<_> = sig.inputs.iter().collect();
@@ -21,10 +23,14 @@ pub(crate) fn expand(mut service: ItemImpl) -> syn::Result<Tokens> {
         else {
             return Err(Error::new_spanned(sig, "expected `async fn name(&self, request: ...) -> ...`"));
         };
-        let (method, body, input) = (&sig.ident, format_ident!("handle_{}", sig.ident), &request.ty);
+        let method = &sig.ident;
+        let body = format_ident!("handle_{}", sig.ident);
+        let input = &request.ty;
         let future = |lifetime| quote!(::std::pin::Pin<::std::boxed::Box<dyn Future<Output = #output> + Send + #lifetime>>);
-        let (borrowed, bounded) = (future(quote!('_)), future(quote!('future)));
-        let (pattern, statements) = (&request.pat, &block.stmts);
+        let borrowed = future(quote!('_));
+        let bounded = future(quote!('future));
+        let pattern = &request.pat;
+        let statements = &block.stmts;
         declarations.push(quote!(fn #body(&self, request: #input) -> #borrowed;));
         bodies.push(quote! {
             #(#attrs)*
