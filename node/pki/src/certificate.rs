@@ -51,7 +51,8 @@ impl CertificateInfo {
     pub fn parse(der: &[u8]) -> Result<Self, Error> {
         let certificate = decode(der)?;
         let names = certificate.subject_alternative_name().map_err(malformed)?;
-        let (mut uris, mut hosts) = (Vec::new(), Vec::new());
+        let mut uris = Vec::new();
+        let mut hosts = Vec::new();
         for name in names.iter().flat_map(|names| &names.value.general_names) {
             match name {
                 GeneralName::URI(uri) if uri.starts_with(SCHEME) => uris.push(*uri),

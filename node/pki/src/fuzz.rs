@@ -37,7 +37,8 @@ fn fuzz_certificates() {
 
 #[test]
 fn fuzz_certificate_requests() {
-    let (authority, profile) = (Authority::generate("test").unwrap(), profile("agent/a1"));
+    let authority = Authority::generate("test").unwrap();
+    let profile = profile("agent/a1");
     let request = KeyRequest::generate().unwrap().request;
     let encoded: String = request.lines().filter(|line| !line.starts_with('-')).collect();
     fuzz!(

@@ -46,7 +46,8 @@ pub fn url_matcher(
     after: &str,
     signature: &str,
 ) -> impl Fn(&str) -> bool + Clone + Send + use<> {
-    let (mut start, after) = (Context::new(&SHA256), after.to_owned());
+    let mut start = Context::new(&SHA256);
+    let after = after.to_owned();
     start.update(before.as_bytes());
     // The time that a comparison of digests takes reveals nothing about the expected signature.
     let presented = digest(&SHA256, signature.as_bytes());

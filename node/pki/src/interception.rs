@@ -27,7 +27,8 @@ pub struct InterceptionAuthority {
 impl InterceptionAuthority {
     /// Generates the certificate and the key of a new authority.
     pub fn generate() -> Result<Issued, Error> {
-        let (key, now) = (generate_key()?, SystemTime::now());
+        let key = generate_key()?;
+        let now = SystemTime::now();
         let name = format!("Sandkeeper egress proxy {}", hex(&random::<4>()?));
         let mut params = params(&name, now - BACKDATING, now + LIFETIME)?;
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
@@ -56,7 +57,8 @@ impl InterceptionAuthority {
 
 fn params(name: &str, not_before: SystemTime, not_after: SystemTime) -> Result<CertificateParams, Error> {
     let mut params = CertificateParams::default();
-    (params.not_before, params.not_after) = (not_before.into(), not_after.into());
+    params.not_before = not_before.into();
+    params.not_after = not_after.into();
     // The first byte keeps the number positive.
     params.serial_number = Some([&[1][..], &random::<15>()?].concat().into());
     params.distinguished_name = DistinguishedName::new();
