@@ -96,7 +96,9 @@ impl Credentials {
     pub fn fall_back_to(&mut self, other: Self) {
         self.tls |= other.uses_tls();
         if !self.authenticates() {
-            (self.token, self.token_file, self.cert_file) = (other.token, other.token_file, other.cert_file);
+            self.token = other.token;
+            self.token_file = other.token_file;
+            self.cert_file = other.cert_file;
             self.is_saved = other.is_saved;
         }
         self.ca_file = self.ca_file.take().or(other.ca_file);

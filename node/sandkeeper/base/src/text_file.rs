@@ -77,7 +77,8 @@ impl<R: Read> Lines<R> {
 
     /// The next line with its line break, or `None` at the end of the input.
     pub fn read(&mut self) -> Result<Option<String>> {
-        let (mut input, mut line) = (self.input.by_ref().take(self.max_bytes + 1), Vec::new());
+        let mut input = self.input.by_ref().take(self.max_bytes + 1);
+        let mut line = Vec::new();
         let newline = self.encoding.newline();
         // In UTF-16, the last byte of a line break also occurs in other characters.
         while input.read_until(newline[newline.len() - 1], &mut line)? > 0 {

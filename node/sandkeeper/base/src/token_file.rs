@@ -27,7 +27,8 @@ pub struct TokenFile {
 impl TokenFile {
     /// `identity` is that of `client`. `None`: there is no file, or the cluster has no token IDs.
     pub fn new(path: Option<&Path>, client: &Client, identity: &v1::WhoAmIResponse) -> Option<Self> {
-        let (path, token_id) = (path?.to_owned(), identity.token_id.clone());
+        let path = path?.to_owned();
+        let token_id = identity.token_id.clone();
         (!token_id.is_empty()).then(|| Self {
             path,
             client: client.clone(),

@@ -163,7 +163,8 @@ impl<'de> Visitor<'de> for Seed<'_> {
     }
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut list: A) -> Result<Node, A::Error> {
-        let (line, mut items) = (self.count("")?, Vec::new());
+        let line = self.count("")?;
+        let mut items = Vec::new();
         while let Some(item) = list.next_element_seed(self.child())? {
             items.push(item);
         }
@@ -171,7 +172,8 @@ impl<'de> Visitor<'de> for Seed<'_> {
     }
 
     fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Node, A::Error> {
-        let (line, mut entries) = (self.count("")?, Vec::new());
+        let line = self.count("")?;
+        let mut entries = Vec::new();
         while let Some(text) = map.next_key::<String>()? {
             let key = Key { line: self.count(&text)?, text: text.into() };
             entries.push((key, map.next_value_seed(self.child())?));

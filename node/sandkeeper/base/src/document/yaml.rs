@@ -159,7 +159,8 @@ fn merge(entries: &mut Vec<(Key, Node)>) -> Result<(), Error> {
 }
 
 fn syntax(error: &ScanError) -> Error {
-    let (line, column) = (error.marker().line(), error.marker().col() + 1);
+    let line = error.marker().line();
+    let column = error.marker().col() + 1;
     match error.kind() {
         ErrorKind::RecursionLimitExceeded => too_deep(line),
         _ => Error::new(line, format!("invalid YAML at column {column}: {}", error.info())),
