@@ -68,7 +68,8 @@ impl ImageArgs {
         if let Ok(found) = dir.join(DIRECTORY).metadata()
             && found.uid() != nix::unistd::geteuid().as_raw()
         {
-            let (dir, owner) = (dir.display(), found.uid());
+            let dir = dir.display();
+            let owner = found.uid();
             return Err(
                 anyhow!("the images in {dir} belong to user {owner}; run this command as that user").into()
             );
@@ -360,7 +361,8 @@ async fn import(
 
 /// The current step and its progress.
 fn step(what: &str, fetching: &str, progress: &Progress) -> impl Fn() -> (String, (u64, u64)) + use<> {
-    let (fetching, unpacking) = (format!("{fetching} {what}"), format!("unpacking {what}"));
+    let fetching = format!("{fetching} {what}");
+    let unpacking = format!("unpacking {what}");
     let stage = progress.subscribe();
     move || match *stage.borrow() {
         Stage::Resolving => (fetching.clone(), (0, 0)),

@@ -52,7 +52,8 @@ impl Traces {
     /// Starts exporting as the service `sandkeeper-COMMAND`. Call it after logging has started.
     pub fn start(&self, command: &str, instance: &str) -> Result<(), CliError> {
         let mut config = trace::Config::new(&format!("sandkeeper-{command}"), instance);
-        (config.endpoint, config.sample_ratio) = (self.endpoint.clone(), self.sample_ratio);
+        config.endpoint = self.endpoint.clone();
+        config.sample_ratio = self.sample_ratio;
         Ok(trace::start(&config).map_err(|error| anyhow!("cannot export traces: {error}"))?)
     }
 

@@ -226,7 +226,8 @@ fn checked_servers(
     data_dir: &Path,
     origins: &Origins,
 ) -> Result<Vec<String>, CliError> {
-    let (mut valid, mut problems) = (Vec::new(), Vec::new());
+    let mut valid = Vec::new();
+    let mut problems = Vec::new();
     for text in servers.into_iter().flatten().filter(|text| !text.is_empty()) {
         match origins.dialable("servers", &text) {
             Ok(address) => valid.push(address),

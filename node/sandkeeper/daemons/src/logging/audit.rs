@@ -51,7 +51,8 @@ impl AuditFile {
         let begins_line = self.is_failing || !self.is_inside_line;
         if begins_line && fs::metadata(&self.path).map(identity).ok() != Some(identity(self.file.metadata()?))
         {
-            (self.file, self.is_inside_line) = (Self::open(&self.path)?.file, false);
+            self.file = Self::open(&self.path)?.file;
+            self.is_inside_line = false;
         }
         // A line that a full disk has cut short must not spoil the next one.
         if begins_line && self.is_inside_line {
@@ -59,7 +60,8 @@ impl AuditFile {
             self.is_inside_line = false;
         }
         let written = self.file.write(bytes)?;
-        (self.is_inside_line, self.is_failing) = (written < bytes.len(), false);
+        self.is_inside_line = written < bytes.len();
+        self.is_failing = false;
         Ok(written)
     }
 }

@@ -59,7 +59,8 @@ impl Joining {
 
     /// Joins if the node has a token and no certificate. Returns the task that keeps the certificate current.
     pub(super) async fn start(self, config: &Config) -> Result<JoinSet<()>, CliError> {
-        let (Self { token, servers }, mut task) = (self, JoinSet::new());
+        let Self { token, servers } = self;
+        let mut task = JoinSet::new();
         let Some(dir) = config.tls_dir.clone().filter(|_| !servers.is_empty()) else { return Ok(task) };
         let has_token = token.is_some();
         let enrolment = Enrolment::node(dir, config.name.clone(), hosts(config), token);

@@ -45,7 +45,8 @@ pub fn read(path: Option<&Path>, fill: impl FnOnce(&mut SettingsFile)) -> Result
 }
 
 fn syntax_error(path: &Path, text: &str, error: &toml::de::Error) -> CliError {
-    let (name, problem) = (text_file::name(path), error.message());
+    let name = text_file::name(path);
+    let problem = error.message();
     if problem.contains("recurs") {
         return CliError::Usage(format!(
             "the settings file {name} exceeds the depth limit of {MAX_DEPTH} levels"
@@ -95,13 +96,15 @@ impl Origins {
 
     /// The keys that the file has added, removed or changed since `earlier`. A key may occur twice.
     pub fn changes(&self, earlier: &Self) -> Vec<&'static str> {
-        let (now, earlier) = (&self.0.values, &earlier.0.values);
+        let now = &self.0.values;
+        let earlier = &earlier.0.values;
         now.keys().chain(earlier.keys()).copied().filter(|key| now.get(key) != earlier.get(key)).collect()
     }
 
     /// The keys that the file has added or changed since `earlier`, but that a flag or variable overrides.
     pub(crate) fn overridden_changes(&self, earlier: &Self) -> Vec<&'static str> {
-        let (now, earlier) = (&self.0.overridden, &earlier.0.overridden);
+        let now = &self.0.overridden;
+        let earlier = &earlier.0.overridden;
         now.keys().copied().filter(|key| now.get(key) != earlier.get(key)).collect()
     }
 
@@ -116,7 +119,8 @@ impl Origins {
 /// Fails if a setting without a default is unset.
 pub fn required<T>(value: Option<T>, name: &str) -> Result<T, CliError> {
     value.ok_or_else(|| {
-        let (flag, env) = (name.replace('_', "-"), name.to_uppercase());
+        let flag = name.replace('_', "-");
+        let env = name.to_uppercase();
         CliError::Usage(format!(
             "`{name}` is not set; set --{flag}, SANDKEEPER_{env}, or `{name}` in the settings file"
         ))
