@@ -61,8 +61,10 @@ pub fn find(directory: &Path, needs_answers: bool) -> Result<Vec<Pair>> {
 
 /// Returns the files that may belong to tests, and the files and directories that were skipped.
 fn list(root: &Path) -> Result<(Vec<PathBuf>, BTreeSet<PathBuf>)> {
-    let (mut files, mut skipped) = (Vec::new(), BTreeSet::new());
-    let (mut pending, mut seen) = (vec![PathBuf::new()], 0);
+    let mut files = Vec::new();
+    let mut skipped = BTreeSet::new();
+    let mut pending = vec![PathBuf::new()];
+    let mut seen = 0;
     while let Some(directory) = pending.pop() {
         let real = root.join(&directory).canonicalize()?;
         for entry in fs::read_dir(&real)? {
@@ -93,7 +95,8 @@ type Groups = BTreeMap<String, BTreeMap<Role, Vec<PathBuf>>>;
 
 /// Groups files by their exact names, and those that find no partner by the words in their names.
 fn group(files: Vec<PathBuf>) -> Groups {
-    let (mut groups, mut loose) = (Groups::new(), Groups::new());
+    let mut groups = Groups::new();
+    let mut loose = Groups::new();
     for file in files {
         let (key, role) = classify(&file.to_string_lossy());
         groups.entry(key).or_default().entry(role).or_default().push(file);

@@ -40,7 +40,8 @@ pub fn copy(path: &Path, max_bytes: u64, convert: bool, out: &mut dyn Write) -> 
 
 /// Replaces CRLF by LF, and returns whether there was any.
 fn copy_with_lf(input: &mut dyn io::BufRead, out: &mut dyn Write) -> io::Result<bool> {
-    let (mut piece, mut changed) = (Vec::new(), false);
+    let mut piece = Vec::new();
+    let mut changed = false;
     while (&mut *input).take(READ_BYTES as u64).read_until(b'\r', &mut piece)? > 0 {
         if piece.ends_with(b"\r") && input.fill_buf()?.starts_with(b"\n") {
             piece.pop();

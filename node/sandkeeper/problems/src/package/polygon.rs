@@ -23,7 +23,8 @@ pub fn read(tree: &Tree) -> Result<Problem> {
 }
 
 fn interpret(tree: &Tree, root: &Element) -> Result<Problem> {
-    let (judging, mut problem) = (root.one("judging")?, Problem::default());
+    let judging = root.one("judging")?;
+    let mut problem = Problem::default();
     ensure!(matches!(judging.get("run-count"), "" | "1"), "a run-count above 1 is not supported");
     ensure!(root.all("assets/scorer").is_empty(), "<scorer> is not supported");
     let sets = judging.all("testset");
@@ -39,8 +40,8 @@ fn interpret(tree: &Tree, root: &Element) -> Result<Problem> {
     problem.limits.memory = Some(set.one("memory-limit")?.count()?);
     let file =
         |key| Some(judging.get(key)).filter(|name| !["stdin", "stdout"].contains(name)).unwrap_or_default();
-    (problem.task.input_file, problem.task.output_file) =
-        (file("input-file").into(), file("output-file").into());
+    problem.task.input_file = file("input-file").into();
+    problem.task.output_file = file("output-file").into();
     problem.task.unlimited_stderr = true;
     problem.tests = tests(tree, set)?;
     problem.task.groups = groups(set, &mut problem.tests)?;
@@ -66,7 +67,8 @@ fn interpret(tree: &Tree, root: &Element) -> Result<Problem> {
     problem.included = graders(tree, root)?;
     let is_scored = problem.tests.iter().any(|test| test.case.points.is_some());
     for solution in root.all("assets/solutions/solution") {
-        let (source, tag) = (program(tree, solution)?, solution.get("tag"));
+        let source = program(tree, solution)?;
+        let tag = solution.get("tag");
         if ["do-not-run", "failed"].contains(&tag) {
             note(format!("{} has the tag {tag}, and is not judged.", source.name));
         } else {
@@ -85,7 +87,8 @@ fn interpret(tree: &Tree, root: &Element) -> Result<Problem> {
 }
 
 fn tests(tree: &Tree, set: &Element) -> Result<Vec<Test>> {
-    let (described, count) = (set.all("tests/test"), set.one("test-count")?.count()? as usize);
+    let described = set.all("tests/test");
+    let count = set.one("test-count")?.count()? as usize;
     ensure!(count <= MAX_TESTS, "{count} tests exceed the limit of {MAX_TESTS}");
     let test = |index: usize| {
         let find = |key| {
@@ -97,7 +100,8 @@ fn tests(tree: &Tree, set: &Element) -> Result<Vec<Test>> {
             );
             Ok((tree.resolve(&name)?, name))
         };
-        let ((input, name), (answer, _)) = (find("input-path-pattern")?, find("answer-path-pattern")?);
+        let (input, name) = find("input-path-pattern")?;
+        let (answer, _) = find("answer-path-pattern")?;
         let mut case = v1::JobCase::default();
         if let Some(test) = described.get(index) {
             (case.group, case.points) = (test.get("group").to_owned(), points(test)?);
@@ -126,7 +130,8 @@ fn points(element: &Element) -> Result<Option<f64>> {
 
 /// Each test of a complete group gets all of the group's points, because the minimum counts.
 fn groups(set: &Element, tests: &mut [Test]) -> Result<Vec<v1::CaseGroup>> {
-    let (declared, mut groups) = (set.all("groups/group"), Vec::<v1::CaseGroup>::new());
+    let declared = set.all("groups/group");
+    let mut groups = Vec::<v1::CaseGroup>::new();
     let is_scored = tests.iter().any(|test| test.case.points.is_some())
         || declared.iter().any(|group| !group.get("points").is_empty());
     for Test { case, .. } in &mut *tests {
@@ -136,7 +141,8 @@ fn groups(set: &Element, tests: &mut [Test]) -> Result<Vec<v1::CaseGroup>> {
         }
         case.points.get_or_insert(0.0);
         if !case.group.is_empty() && groups.iter().all(|group| group.name != case.group) {
-            let (name, scoring) = (case.group.clone(), GroupScoring::Sum.into());
+            let name = case.group.clone();
+            let scoring = GroupScoring::Sum.into();
             groups.push(v1::CaseGroup { name, scoring, ..Default::default() });
         }
     }
@@ -198,7 +204,8 @@ fn graders(tree: &Tree, root: &Element) -> Result<Vec<Source>> {
     for resource in
         root.all("files/resources/file").into_iter().filter(|resource| serves(resource, "solution"))
     {
-        let (path, types) = (resource.get("path"), resource.get("for-types"));
+        let path = resource.get("path");
+        let types = resource.get("for-types");
         let language =
             language(types).or_else(|| (!["", "*"].contains(&types)).then(|| extension(path).to_owned()));
         if sources.iter().all(|source| source.language != language) {

@@ -31,7 +31,8 @@ pub fn unpack(path: &Path, target: &Path) -> Result<u64> {
     let mut links = Vec::new();
     for (index, name) in check(&mut archive, found.len(), limit)?.into_iter().enumerate() {
         let mut unpack = || {
-            let (entry, path) = (archive.by_index(index)?, target.join(&name));
+            let entry = archive.by_index(index)?;
+            let path = target.join(&name);
             if entry.is_dir() {
                 return Ok(fs::create_dir_all(path)?);
             }
@@ -45,7 +46,8 @@ pub fn unpack(path: &Path, target: &Path) -> Result<u64> {
                 links.push((original, name.clone()));
                 return Ok(());
             }
-            let (size, mode) = (entry.size(), 0o600 | (entry.unix_mode().unwrap_or(0) & 0o100));
+            let size = entry.size();
+            let mode = 0o600 | (entry.unix_mode().unwrap_or(0) & 0o100);
             let mut file = File::options().write(true).create_new(true).mode(mode).open(path)?;
             ensure!(
                 io::copy(&mut entry.take(size + 1), &mut file)? == size,
@@ -73,7 +75,9 @@ pub fn too_large(name: &str, limit: u64) -> String {
 /// Returns the name of each entry.
 fn check(archive: &mut ZipArchive<BufReader<File>>, size: u64, limit: u64) -> Result<Vec<String>> {
     ensure!(archive.len() <= MAX_ENTRIES, "it exceeds the limit of {MAX_ENTRIES} files");
-    let (mut names, mut unpacked, mut packed) = (Vec::new(), 0_u64, 0_u64);
+    let mut names = Vec::new();
+    let mut unpacked = 0_u64;
+    let mut packed = 0_u64;
     let mut directories = HashSet::new();
     let hasher = RandomState::new();
     for index in 0..archive.len() {

@@ -236,7 +236,9 @@ fn find_validator(tree: &Tree, is_needed: bool, is_legacy: bool) -> Result<Optio
 
 /// The time limit in DOMjudge's files.
 fn read_domjudge(tree: &Tree, has_validator: bool) -> Result<Option<Duration>> {
-    let (text, mut limit, mut is_quoted) = (tree.text(DOMJUDGE)?, None, false);
+    let text = tree.text(DOMJUDGE)?;
+    let mut limit = None;
+    let mut is_quoted = false;
     for line in text.split(['\n', '\r']).map(str::trim) {
         if !is_quoted && (line.is_empty() || line.starts_with([';', '#', '['])) {
             continue;
@@ -249,8 +251,8 @@ fn read_domjudge(tree: &Tree, has_validator: bool) -> Result<Option<Duration>> {
         }
         let (key, value) =
             line.split_once('=').ok_or_else(|| anyhow!("{DOMJUDGE}: `{line:.60}` has no `=`"))?;
-        let (key, value) =
-            (key.trim(), value.split([';', '#']).next().unwrap_or_default().trim().trim_matches(['"', '\'']));
+        let key = key.trim();
+        let value = value.split([';', '#']).next().unwrap_or_default().trim().trim_matches(['"', '\'']);
         match key {
             "timelimit" => {
                 limit = Some(seconds(value).map_err(|error| anyhow!("{DOMJUDGE}: timelimit: {error}"))?)

@@ -29,7 +29,8 @@ const MAX_PATTERN_BYTES: usize = 128 << 10;
 const TOLERANCE: f64 = 1e-6;
 
 pub fn read(contents: &Contents<'_>, is_lazy: bool) -> Result<Vec<Solution>> {
-    let (tree, mut solutions) = (contents.tree, Vec::new());
+    let tree = contents.tree;
+    let mut solutions = Vec::new();
     // DOMjudge exports entry points in this file.
     let mut exported = contents.settings("submissions.json")?;
     for directory in tree.children("submissions")?.into_iter().filter(|name| name != RULES) {
@@ -132,9 +133,11 @@ fn is_scope(entry: &Settings, key: &str) -> bool {
 
 /// Applies one entry of `submissions.yaml` to the solutions that it matches.
 fn apply(pattern: &str, mut entry: Settings, solutions: &mut [Solution]) -> Result<()> {
-    let (code, main_file) = (entry.text("language")?, entry.text("entrypoint")?);
+    let code = entry.text("language")?;
+    let main_file = entry.text("entrypoint")?;
     let sets_time = read_sets_time(&mut entry)?;
-    let (own, mut scoped) = (Demands::read(&mut entry)?, Vec::new());
+    let own = Demands::read(&mut entry)?;
+    let mut scoped = Vec::new();
     for key in entry.keys() {
         if is_scope(&entry, &key) {
             let mut part = entry.mapping(&key)?;
