@@ -85,7 +85,8 @@ impl CaDirectory {
                 out.join(key).display()
             );
         }
-        let (issued, ca) = (self.issuer.issue(profile)?, files::read(&self.dir, files::CA)?);
+        let issued = self.issuer.issue(profile)?;
+        let ca = files::read(&self.dir, files::CA)?;
         match profile.identity.kind {
             Kind::Node => {
                 let secrets = files::read(&self.dir.join(PRIVATE), files::SECRETS_KEY)?;
@@ -262,7 +263,8 @@ impl CaDirectory {
 
     /// The TLS directories below the CA directory that are at the path of their certificate's identity.
     fn holders(&self) -> Result<Vec<PathBuf>> {
-        let (mut level, mut holders) = (vec![self.dir.clone()], Vec::new());
+        let mut level = vec![self.dir.clone()];
+        let mut holders = Vec::new();
         for _ in 0..MAX_DEPTH {
             level = level.iter().map(|dir| subdirectories(dir)).collect::<Result<Vec<_>>>()?.concat();
             for dir in &level {

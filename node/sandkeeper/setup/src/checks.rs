@@ -77,7 +77,8 @@ pub async fn problems(choices: &Choices, facts: &Facts, plan: &Plan) -> Vec<Stri
             && let Err(error) = sandkeeper_transport::bind(*address).await
             && error.kind() == std::io::ErrorKind::AddrInUse
         {
-            let (port, name) = (address.port(), service.name);
+            let port = address.port();
+            let name = service.name;
             let or = if key == "listen" { ", or set --gateway-port" } else { "" };
             problems.push(format!(
                 "port {port} is in use, and {name} needs it; stop the program that `ss -ltnp` shows there{or}"

@@ -119,7 +119,9 @@ fn write_for_owner(dir: &str, name: &str, contents: &str) -> Result<()> {
 }
 
 async fn join(choices: &Choices, dir: &Path, token: Option<String>) -> Result<()> {
-    let (name, token, servers) = (choices.name.clone(), token.map(TokenSource::Text), choices.join.join(","));
+    let name = choices.name.clone();
+    let token = token.map(TokenSource::Text);
+    let servers = choices.join.join(",");
     let enrolment = if choices.role == Role::Worker {
         Enrolment::agent(dir.into(), name, token)
     } else {
@@ -305,7 +307,8 @@ impl Issuer {
 
     /// Fills the gateway's directory.
     pub async fn gateway(&self, choices: &Choices, admin: &Client) -> Result<(), CliError> {
-        let (dir, group) = (Path::new(GATEWAY), Some(install::user("sandkeeper-gateway")?.gid.as_raw()));
+        let dir = Path::new(GATEWAY);
+        let group = Some(install::user("sandkeeper-gateway")?.gid.as_raw());
         let request = v1::CreateTokenRequest {
             name: gateway_token(&choices.name),
             role: v1::Role::Gateway.into(),

@@ -55,7 +55,9 @@ pub fn dry_run(choices: &Choices, facts: &Facts, plan: &Plan) -> String {
 
 /// The script that points the command line and E2B's SDKs at the cluster.
 pub fn client_env(choices: &Choices, api_key: &str) -> String {
-    let (servers, gateway, api_key) = (choices.servers().join(","), choices.gateway(), to_e2b_key(api_key));
+    let servers = choices.servers().join(",");
+    let gateway = choices.gateway();
+    let api_key = to_e2b_key(api_key);
     format!(
         "export SANDKEEPER_SERVERS='{servers}'\n\
          export SANDKEEPER_CA_FILE={ADMIN}/ca.crt\n\

@@ -83,7 +83,8 @@ pub fn require_restart(service: &Service) -> Result<()> {
 
 /// Enables and starts a service, and waits until `health` reports that it is ready.
 pub async fn start(service: &Service, health: Option<SocketAddr>) -> Result<()> {
-    let (name, marker) = (service.name, restart_marker(service));
+    let name = service.name;
+    let marker = restart_marker(service);
     run("systemctl", &["enable", name]).await?;
     if marker.exists() || !is_active(service).await {
         note(format!("Starting {name}"));
