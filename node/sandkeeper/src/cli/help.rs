@@ -30,12 +30,14 @@ const NAME_WIDTH: usize = 12;
 
 /// The help template of the command tree `root`.
 pub fn template(root: &Command) -> String {
-    let (heading, literal) = (root.get_styles().get_header(), root.get_styles().get_literal());
+    let heading = root.get_styles().get_header();
+    let literal = root.get_styles().get_literal();
     let mut text = "{about-with-newline}\n{usage-heading} {usage}\n".to_owned();
     for (group, names) in GROUPS {
         let _ = write!(text, "\n{heading}{group}:{heading:#}\n");
         for command in names.iter().filter_map(|name| root.find_subcommand(name)) {
-            let (name, about) = (command.get_name(), command.get_about().cloned().unwrap_or_default());
+            let name = command.get_name();
+            let about = command.get_about().cloned().unwrap_or_default();
             let aliases: Vec<_> = command.get_visible_aliases().collect();
             let aliases = if aliases.is_empty() {
                 String::new()

@@ -49,8 +49,8 @@ pub fn specification(node: &Node) -> Result<Option<Node>, Error> {
         return Ok(None);
     }
     let describe = |name| descriptor(name).map_err(|error| node.error(error.to_string()));
-    let (sandbox, request) =
-        (describe("sandkeeper.v1.Sandbox")?, describe("sandkeeper.v1.CreateSandboxRequest")?);
+    let sandbox = describe("sandkeeper.v1.Sandbox")?;
+    let request = describe("sandkeeper.v1.CreateSandboxRequest")?;
     let keep = |(key, value): &&(Key, Node)| {
         let name = snake_case(&key.text);
         let is_status =

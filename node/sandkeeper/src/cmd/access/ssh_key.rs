@@ -101,7 +101,8 @@ pub async fn run(args: SshKeyArgs, context: &Context) -> Result<(), CliError> {
 
 /// Prints the keys that were added, also if a later one fails.
 async fn add(file: PathBuf, boxes_of: &str, context: &Context) -> Result<(), CliError> {
-    let (mut added, mut failure) = (v1::ListSshKeysResponse::default(), None);
+    let mut added = v1::ListSshKeysResponse::default();
+    let mut failure = None;
     let keys = read_keys(file.clone()).await?;
     let own_file = (keys.len() == 1).then_some(file.as_path());
     let me = match context.client.who_am_i().await {
@@ -114,7 +115,8 @@ async fn add(file: PathBuf, boxes_of: &str, context: &Context) -> Result<(), Cli
             v1::Role::User => ssh_signature::sign(&public_key, own_file, &me.namespace).await,
             _ => None,
         };
-        let (namespace, signature) = (context.namespace(), signature.unwrap_or_default());
+        let namespace = context.namespace();
+        let signature = signature.unwrap_or_default();
         let request =
             v1::AddSshKeyRequest { namespace, public_key, signature, boxes_of: boxes_of.to_owned() };
         match context.client.add_ssh_key(request).await {

@@ -15,7 +15,8 @@ pub async fn metered(
     cluster: &mut Cluster,
     work: impl Future<Output = Result<Found, LoadError>>,
 ) -> Result<Found, CliError> {
-    let (layout, leader) = (cluster.layout(), cluster.leader().await?);
+    let layout = cluster.layout();
+    let leader = cluster.leader().await?;
     let pid = |name: &String| cluster.launcher.pid(name).map(|pid| pid.as_raw().cast_unsigned());
     let nodes = layout.nodes.iter().filter_map(|node| pid(&node.name));
     let meter = Meter::start(layout.root(), pid(&leader), nodes, layout.agents.first().and_then(pid));

@@ -43,7 +43,8 @@ impl Comparison {
     /// Compares nodes, given each one's name and, if it responded, its digests.
     pub fn new(nodes: impl IntoIterator<Item = (String, Option<Digests>)>) -> Self {
         let mut at_revision: BTreeMap<u64, BTreeSet<(String, String)>> = BTreeMap::new();
-        let (mut count, mut silent) = (0, Vec::new());
+        let mut count = 0;
+        let mut silent = Vec::new();
         for (name, digests) in nodes {
             count += 1;
             match digests {

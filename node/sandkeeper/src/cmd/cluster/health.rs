@@ -135,7 +135,9 @@ mod tests {
     use super::*;
 
     fn node(name: &str, state: &str, leader: &str, term: u64) -> Status {
-        let (state, leader, disk_low) = (state.to_owned(), leader.to_owned(), name == "n3");
+        let state = state.to_owned();
+        let leader = leader.to_owned();
+        let disk_low = name == "n3";
         let status = v1::GetStatusResponse { state, leader, term, disk_low, ..Default::default() };
         Status { server: String::new(), name: name.to_owned(), result: Ok(status) }
     }

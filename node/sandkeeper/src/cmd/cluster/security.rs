@@ -73,7 +73,9 @@ pub fn mode(status: &v1::GetStatusResponse) -> &'static str {
 
 /// The security warnings about these nodes. `now` is in Unix nanoseconds.
 pub fn warnings(nodes: &[Status], now: i64) -> Vec<Problem> {
-    let (mut warnings, mut exposed, mut keys) = (Vec::new(), Vec::new(), BTreeMap::<_, Vec<_>>::new());
+    let mut warnings = Vec::new();
+    let mut exposed = Vec::new();
+    let mut keys = BTreeMap::<_, Vec<_>>::new();
     for (name, status) in
         nodes.iter().filter_map(|node| Some((node.name.as_str(), node.result.as_ref().ok()?)))
     {

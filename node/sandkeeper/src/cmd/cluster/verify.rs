@@ -58,7 +58,8 @@ fn verdict(answer: &v1::VerifyResponse) -> String {
     let mut nodes: Vec<_> = answer.nodes.iter().collect();
     nodes.sort_by(|a, b| a.name.cmp(&b.name));
     let row = |node: &v1::verify_response::Node| {
-        let (history, state) = (human::short(&node.history_digest), human::short(&node.state_digest));
+        let history = human::short(&node.history_digest);
+        let state = human::short(&node.state_digest);
         vec![node.name.clone(), human::number_or_none(node.revision), history, state, node.error.clone()]
     };
     let table = output::table(

@@ -183,7 +183,8 @@ impl Cluster {
     /// Waits for a process to exit unexpectedly. Returns a report, or an error if the cluster has lost its quorum.
     pub async fn unexpected_exit(&mut self) -> Result<String, CliError> {
         let exit = self.launcher.unexpected_exit().await;
-        let (nodes, left) = (self.layout.nodes.len(), self.running_nodes());
+        let nodes = self.layout.nodes.len();
+        let left = self.running_nodes();
         if left <= nodes / 2 {
             let died = self.exit_report(&exit);
             return Err(CliError::Failed(anyhow!(
@@ -225,7 +226,8 @@ impl Cluster {
 
     /// Which process exited, how, and the end of its log.
     fn exit_report(&self, exit: &Exit) -> String {
-        let (log, lines) = (self.launcher.log(&exit.name), self.launcher.last_lines(&exit.name));
+        let log = self.launcher.log(&exit.name);
+        let lines = self.launcher.last_lines(&exit.name);
         let lines: String = lines.lines().flat_map(|line| ["\n  ", line]).collect();
         let pid = exit.pid.map_or_else(String::new, |pid| format!(", pid {pid},"));
         format!("{}{pid} exited ({}); last lines of {}:{lines}", exit.name, exit.how(), log.display())
@@ -276,9 +278,11 @@ impl Cluster {
         let table = output::table(&["NAME", "PID", "ADDRESS", "ROLE", "HTTP (/metrics, /readyz)"], rows);
         let program = program_name();
         let setup = layout.security.shell_setup(&layout.servers());
-        let (root, logs) = (layout.root().display(), layout.logs());
+        let root = layout.root().display();
+        let logs = layout.logs();
         let logs = logs.display();
-        let (image, isolation) = (layout.example_image(), layout.isolation_banner());
+        let image = layout.example_image();
+        let isolation = layout.isolation_banner();
         let container = layout.container_example(&program);
         let at_the_end = if layout.is_temporary() {
             "removes its data"
@@ -362,7 +366,8 @@ impl Cluster {
     pub async fn terminate_sandboxes(&self, deadline: Duration) -> Result<(), ClientError> {
         let client = self.client.with_deadline(deadline);
         warm_pools::empty(&client).await?;
-        let (mut asked, mut waiting_since) = (BTreeSet::new(), None);
+        let mut asked = BTreeSet::new();
+        let mut waiting_since = None;
         loop {
             let mut left = self.sandboxes(&client).await?;
             left.retain(|one| one.phase() != v1::Phase::Stopped && one.suspension() != v1::Suspension::Saved);
@@ -384,7 +389,8 @@ impl Cluster {
                 return Ok(());
             }
             if waiting_since.get_or_insert_with(Instant::now).elapsed() >= END_SANDBOXES_DEADLINE {
-                let (deadline, failures) = (END_SANDBOXES_DEADLINE, Vec::new());
+                let deadline = END_SANDBOXES_DEADLINE;
+                let failures = Vec::new();
                 return Err(ClientError::Deadline { deadline, failures, request_id: None });
             }
             sleep(POLL_INTERVAL).await;

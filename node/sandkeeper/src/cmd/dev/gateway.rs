@@ -178,8 +178,8 @@ pub fn banner(layout: &Layout, api_key: &str, program: &str, has_templates: bool
 }
 
 fn ssh_banner(layout: &Layout, program: &str, image: &str) -> Option<String> {
-    let (v1::TemplateRef { namespace, name }, address) =
-        (layout.args.ssh.ssh_template.as_ref()?, ssh_address(layout)?);
+    let v1::TemplateRef { namespace, name } = layout.args.ssh.ssh_template.as_ref()?;
+    let address = ssh_address(layout)?;
     let namespace = if namespace == "default" { String::new() } else { format!(" -n {namespace}") };
     // Agents that run images have volumes. A virtual machine needs one to be saved.
     let home = if image.is_empty() { "" } else { " --home" };

@@ -138,7 +138,8 @@ impl Layout {
         if is_new {
             let text = serde_json::to_string(&now).map_err(anyhow::Error::from)?;
             // Write atomically: without the ports, the nodes could not find each other.
-            let (path, next) = (root.join(SAVED_LAYOUT), root.join("dev.json.new"));
+            let path = root.join(SAVED_LAYOUT);
+            let next = root.join("dev.json.new");
             let file = File::options().write(true).create(true).truncate(true).mode(0o600).open(&next);
             let written = file.and_then(|mut file| file.write_all(text.as_bytes()));
             let written = written.and_then(|()| fs::rename(&next, &path));
@@ -364,7 +365,8 @@ mod tests {
     fn ports_follow_the_base_port_and_are_kept_with_the_data() {
         let dir = tempfile::tempdir().unwrap();
         // Below the ephemeral ports, and above the ports of the cluster tests.
-        let (data, base) = (dir.path().to_str().unwrap(), 32_560);
+        let data = dir.path().to_str().unwrap();
+        let base = 32_560;
         let made = layout(&["--data-dir", data, "--base-port", &base.to_string(), "--nodes", "2"]).unwrap();
         let ports: Vec<_> =
             made.nodes.iter().map(|node| [node.api, node.peer, node.http].map(|a| a.port())).collect();
@@ -390,7 +392,8 @@ mod tests {
 
     #[test]
     fn two_clusters_that_start_at_once_get_different_ports() {
-        let (one, two) = (layout(&[]).unwrap(), layout(&[]).unwrap());
+        let one = layout(&[]).unwrap();
+        let two = layout(&[]).unwrap();
         assert_ne!(one.nodes[0].api, two.nodes[0].api);
     }
 

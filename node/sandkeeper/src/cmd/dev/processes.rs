@@ -150,7 +150,8 @@ mod tests {
             tail.spawn().unwrap()
         };
         // One process only reads a log. The other has a node's command line.
-        let (mut user, mut node) = (tail(&[]), tail(&["server"]));
+        let mut user = tail(&[]);
+        let mut node = tail(&["server"]);
         let found = || -> Vec<u32> {
             let found = of_cluster(dir.path(), &BTreeSet::new());
             found.iter().map(|process| process.pid.cast_unsigned()).collect()

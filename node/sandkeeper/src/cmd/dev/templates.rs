@@ -91,7 +91,8 @@ async fn build(args: &DevArgs, client: &Client, layout: &Layout, name: &str) -> 
     Box::pin(args.install_flags.build(client, request, caller)).await?;
     note(format!("Built template {name} in {}.", human::duration(began.elapsed())));
     let image = installed_image(client, name).await?.unwrap_or_default();
-    let (path, text) = (stamp_file(layout, name), stamp(args, name, &image)?.join(" "));
+    let path = stamp_file(layout, name);
+    let text = stamp(args, name, &image)?.join(" ");
     blocking(move || fs::write(&path, text).with_context(|| format!("cannot write {}", path.display())))
         .await?;
     Ok(())

@@ -33,7 +33,8 @@ pub async fn check(
     download: Download,
     prober: Prober,
 ) -> Vec<Finding> {
-    let (is_root, agent) = (geteuid().is_root(), installation.agent());
+    let is_root = geteuid().is_root();
+    let agent = installation.agent();
     let has_sandboxes =
         agent.map_or(!installation.exists, |it| !matches!(it.runtime, RuntimeConfig::Simulated(_)));
     let network = agent.map(|agent| agent.network.clone()).unwrap_or_default();

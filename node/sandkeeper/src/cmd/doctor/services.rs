@@ -202,7 +202,8 @@ impl Service {
             _ => {
                 let (args, mut globals) = arguments(file)?;
                 let (listener, certificate) = gateway::check_settings(args, &mut globals)?;
-                let (servers, uses_tls) = (globals.servers(), globals.credentials.uses_tls());
+                let servers = globals.servers();
+                let uses_tls = globals.credentials.uses_tls();
                 Self { listeners: vec![listener], servers, uses_tls, certificate, ..Self::default() }
             }
         })

@@ -33,7 +33,8 @@ pub async fn run(args: &LogArgs, context: &Context) -> Result<(), CliError> {
     };
     let mut log = context.client.egress_log(target).await?.log.unwrap_or_default();
     log.entries.retain(|entry| !args.refused || entry.outcome() == EgressOutcome::Refused);
-    let (table, notes) = (rows(&log.entries), notes(&log, &named));
+    let table = rows(&log.entries);
+    let notes = notes(&log, &named);
     context.output.response(&v1::GetEgressLogResponse { log: Some(log) }, |_| table)?;
     if context.output.is_table() && !notes.is_empty() {
         note(notes.join("\n"));

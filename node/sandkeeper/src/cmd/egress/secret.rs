@@ -160,7 +160,8 @@ fn value(text: &str) -> Result<&str, String> {
 fn rows(secrets: &[v1::Secret]) -> String {
     let now = human::now_nanos();
     let row = |secret: &v1::Secret| {
-        let (age, updated) = (human::age(secret.create_time, now), human::age(secret.update_time, now));
+        let age = human::age(secret.create_time, now);
+        let updated = human::age(secret.update_time, now);
         vec![secret.name.clone(), secret.version.to_string(), age, format!("{updated} ago")]
     };
     output::table(&["NAME", "VERSION", "AGE", "UPDATED"], secrets.iter().map(row))

@@ -94,7 +94,8 @@ fn after(event: &v1::Event, since: i64) -> String {
 }
 
 fn about_a_sandbox(event: &v1::Event, before: Since) -> Option<String> {
-    let (generation, agent) = (event.generation, human::or_none(&event.agent_id));
+    let generation = event.generation;
+    let agent = human::or_none(&event.agent_id);
     let text = match event.r#type() {
         EventType::SandboxCreated => created(event),
         EventType::SandboxAllocated => {

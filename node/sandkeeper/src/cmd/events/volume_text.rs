@@ -24,7 +24,8 @@ fn of_volume(event: &v1::Event, volume: &v1::Volume) -> Option<String> {
         EventType::VolumeCheckpointRequested => "checkpoint requested".to_owned(),
         EventType::VolumeCheckpointed => {
             let amounts = volume.last_checkpoint.as_ref().map_or_else(String::new, |checkpoint| {
-                let (used, uploaded) = (checkpoint.used_bytes, checkpoint.uploaded_bytes);
+                let used = checkpoint.used_bytes;
+                let uploaded = checkpoint.uploaded_bytes;
                 format!(" ({} used, {} uploaded)", human::bytes(used), human::bytes(uploaded))
             });
             format!("checkpointed{amounts}")

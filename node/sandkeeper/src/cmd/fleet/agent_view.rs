@@ -30,7 +30,8 @@ pub fn rows(agents: &[v1::Agent]) -> String {
     let with_disk = agents.iter().any(|agent| agent.total.is_some_and(|total| total.disk_bytes > 0));
     let with_hardening = agents.iter().any(|agent| agent.lacks_hardening);
     let row = |agent: &v1::Agent| {
-        let (total, used) = (agent.total.unwrap_or_default(), agent.allocated.unwrap_or_default());
+        let total = agent.total.unwrap_or_default();
+        let used = agent.allocated.unwrap_or_default();
         let mut row = vec![
             agent.agent_id.clone(),
             status(agent),
@@ -59,7 +60,8 @@ pub fn rows(agents: &[v1::Agent]) -> String {
 pub fn details(agent: &v1::Agent) -> String {
     let capacity = |capacity: Option<v1::Capacity>| {
         let capacity = capacity.unwrap_or_default();
-        let (cpu, memory) = (human::cpu(capacity.cpu_millis), human::bytes(capacity.memory_bytes));
+        let cpu = human::cpu(capacity.cpu_millis);
+        let memory = human::bytes(capacity.memory_bytes);
         let disk = match agent.total.unwrap_or_default().disk_bytes {
             0 => String::new(),
             _ => format!(", {} disk", human::bytes(capacity.disk_bytes)),

@@ -157,7 +157,8 @@ enum AgentsCommand {
 
 /// Runs the subcommand.
 pub async fn run(args: AgentsArgs, context: &Context) -> Result<(), CliError> {
-    let (client, output) = (&context.client, context.output);
+    let client = &context.client;
+    let output = context.output;
     match args.command {
         AgentsCommand::List => {
             let answer = client.list_agents(context.read()).await?;

@@ -50,7 +50,8 @@ pub fn summary(answer: &v1::GetCapacityResponse) -> String {
     let columns = if answer.total.is_some_and(|total| total.disk_bytes > 0) { 5 } else { 4 };
     let row = |name: &str, capacity: Option<v1::Capacity>| {
         let capacity = capacity.unwrap_or_default();
-        let (cpu, memory) = (human::cpu(capacity.cpu_millis), human::bytes(capacity.memory_bytes));
+        let cpu = human::cpu(capacity.cpu_millis);
+        let memory = human::bytes(capacity.memory_bytes);
         [name.to_owned(), capacity.slots.to_string(), cpu, memory, human::bytes(capacity.disk_bytes)]
             [..columns]
             .to_vec()

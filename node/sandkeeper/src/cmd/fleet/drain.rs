@@ -87,7 +87,8 @@ pub async fn run(args: DrainArgs, context: &Context) -> Result<(), CliError> {
         return Ok(());
     }
     let agent = answer.agent.unwrap_or_default();
-    let (id, left) = (&agent.agent_id, agent.allocated.unwrap_or_default().slots);
+    let id = &agent.agent_id;
+    let left = agent.allocated.unwrap_or_default().slots;
     if left == 0 && agent.pinned_volumes == 0 {
         note(format!(
             "error: {}. The drain continues: run `agents drain {id}` to keep waiting.",

@@ -47,7 +47,8 @@ pub struct BuildId {
 
 impl BuildId {
     async fn resolve(self, context: &Context) -> Result<v1::BuildRef, CliError> {
-        let (Self { id }, namespace) = (self, context.namespace());
+        let Self { id } = self;
+        let namespace = context.namespace();
         if Uuid::try_parse(&id).is_ok() {
             return Ok(v1::BuildRef { namespace, build_id: id });
         }
@@ -68,7 +69,8 @@ async fn list(namespace: String, context: &Context) -> Result<v1::ListBuildsResp
 
 /// Runs the subcommand.
 pub async fn run(command: BuildsCommand, context: &Context) -> Result<(), CliError> {
-    let (client, output) = (&context.client, context.output);
+    let client = &context.client;
+    let output = context.output;
     match command {
         BuildsCommand::List { all_namespaces } => {
             let listed =

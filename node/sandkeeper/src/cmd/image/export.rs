@@ -27,12 +27,14 @@ const BLOCK: usize = 512;
 /// Exports an image. Nothing arrives at `path` before all blobs are verified.
 pub async fn run(target: v1::ImageRef, path: &Path, context: &Context) -> Result<(), CliError> {
     let destination = Destination::of(path, "the image")?;
-    let (is_stream, namespace) = (destination.is_stream(), target.namespace.clone());
+    let is_stream = destination.is_stream();
+    let namespace = target.namespace.clone();
     let found = context.client.get_image(target, context.read()).await?;
     let image = found.image.clone().unwrap_or_default();
     // Handle signals, so that an interrupted download removes its partial file.
     let mut interrupt = Interrupt::listen()?;
-    let (part, written) = (destination.temporary_file()?, Cell::new(0));
+    let part = destination.temporary_file()?;
+    let written = Cell::new(0);
     let archive = Archive {
         client: &context.client,
         namespace,
@@ -67,7 +69,9 @@ struct Archive<'a> {
 
 impl Archive<'_> {
     async fn write(mut self, image: &v1::Image) -> Result<(), CliError> {
-        let (mut left, mut root_size, mut complete) = (vec![image.digest.clone()], None, Vec::new());
+        let mut left = vec![image.digest.clone()];
+        let mut root_size = None;
+        let mut complete = Vec::new();
         while let Some(digest) = left.pop() {
             let Some(download) = self.open(&digest).await? else { continue };
             let bytes = download.bytes(MAX_DOCUMENT_BYTES).await?;

@@ -26,7 +26,8 @@ pub async fn import(
     }
     // Fail before the archive is read, which may take minutes.
     client.require_version(versions::IMAGES, "importing an image into the cluster").await?;
-    let (what, progress) = (format!("reading {}", text_file::name(&file)), Progress::default());
+    let what = format!("reading {}", text_file::name(&file));
+    let progress = Progress::default();
     let stage = progress.subscribe();
     let bytes = || match *stage.borrow() {
         Stage::Fetching { done, total } => (done, total),

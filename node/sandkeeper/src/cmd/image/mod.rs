@@ -138,7 +138,9 @@ struct Named {
 
 /// Runs the subcommand.
 pub async fn run(args: ImageArgs, context: &Context) -> Result<(), CliError> {
-    let (client, output, namespace) = (&context.client, context.output, context.namespace());
+    let client = &context.client;
+    let output = context.output;
+    let namespace = context.namespace();
     let named = |name| v1::ImageRef { namespace: namespace.clone(), name };
     let stop = matches!(args.command, ImageCommand::Unshare(_));
     match args.command {

@@ -57,7 +57,8 @@ fn read(blob: &SavedBlob, position: &AtomicU64) -> impl Stream<Item = io::Result
     stream::iter((0..blob.size).step_by(READ_BYTES)).then(move |start| {
         let end = blob.size.min(start + READ_BYTES as u64);
         position.store(end, Relaxed);
-        let (file, offset) = (Arc::clone(&blob.file), blob.offset + start);
+        let file = Arc::clone(&blob.file);
+        let offset = blob.offset + start;
         // This thread frees the buffer. mimalloc would keep up to 100 of them for each other thread that allocated any.
         let mut data = vec![0; (end - start) as usize];
         let read = spawn_blocking(move || file.read_exact_at(&mut data, offset).map(|()| Bytes::from(data)));

@@ -73,7 +73,8 @@ pub async fn run(args: &InspectArgs, globals: &Globals) -> Result<(), CliError> 
 
 async fn read(args: &InspectArgs) -> Result<Inspection, CliError> {
     let cancel = CancellationToken::new();
-    let (mut interrupt, mut terminate) = (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
+    let mut interrupt = signal(SignalKind::interrupt())?;
+    let mut terminate = signal(SignalKind::terminate())?;
     let what = format!("reading {}", args.data_dir.display());
     let reading = with_progress(&what, inspect(&args.data_dir, args.at, cancel.clone()));
     tokio::pin!(reading);
@@ -151,7 +152,8 @@ struct ShownSnapshot {
 impl ShownInspection {
     fn new(found: &Inspection, data_dir: &Path, namespace: Option<&str>) -> Result<Self, CliError> {
         let text = |number: Option<u64>| number.map(|number| number.to_string());
-        let (state, log) = (&found.state, &found.log);
+        let state = &found.state;
+        let log = &found.log;
         let snapshot = |snapshot: &InspectedSnapshot| ShownSnapshot {
             index: snapshot.id.index.to_string(),
             term: snapshot.id.term.to_string(),
@@ -160,8 +162,10 @@ impl ShownInspection {
             problem: snapshot.problem.clone(),
         };
         // The header's fields appear once, at the top level.
-        let (mut members, mut sandboxes) = (found.list_members(), found.list_sandboxes(namespace));
-        (members.header, sandboxes.header) = (None, None);
+        let mut members = found.list_members();
+        let mut sandboxes = found.list_sandboxes(namespace);
+        members.header = None;
+        sandboxes.header = None;
         let volumes = v1::ListVolumesResponse { header: None, ..found.list_volumes(namespace) };
         let volume_snapshots = found.list_volume_snapshots(namespace).snapshots;
         Ok(Self {
@@ -207,8 +211,8 @@ fn render(found: &Inspection, data_dir: &Path, namespace: Option<&str>) -> Strin
         "none: this revision lies within a log entry".clone_into(&mut capacity.history_digest);
     }
     let mut parts = vec![whose(found, data_dir), capacity::summary(&capacity), sandboxes];
-    let (volumes, snapshots) =
-        (found.list_volumes(namespace).volumes, found.list_volume_snapshots(namespace).snapshots);
+    let volumes = found.list_volumes(namespace).volumes;
+    let snapshots = found.list_volume_snapshots(namespace).snapshots;
     // Ages are relative to the revision shown.
     let time = found.state.last_time().0;
     if !volumes.is_empty() {
@@ -222,7 +226,8 @@ fn render(found: &Inspection, data_dir: &Path, namespace: Option<&str>) -> Strin
 
 /// The node's identity, and the range of its log and snapshots.
 fn whose(found: &Inspection, data_dir: &Path) -> String {
-    let (identity, log) = (&found.identity, &found.log);
+    let identity = &found.identity;
+    let log = &found.log;
     let number = |number: Option<u64>| number.map_or_else(|| human::NONE.to_owned(), |it| it.to_string());
     let mut entries = match (log.first_index, log.last_index) {
         (Some(first), Some(last)) => {
@@ -254,7 +259,8 @@ fn whose(found: &Inspection, data_dir: &Path) -> String {
 }
 
 fn snapshot(snapshot: &InspectedSnapshot) -> String {
-    let (index, bytes) = (snapshot.id.index, human::bytes(snapshot.bytes));
+    let index = snapshot.id.index;
+    let bytes = human::bytes(snapshot.bytes);
     match (snapshot.revision, &snapshot.problem) {
         (Some(revision), _) => format!("revision {revision} (entry {index}, {bytes})"),
         (None, Some(_)) => format!("entry {index}, CORRUPT"),

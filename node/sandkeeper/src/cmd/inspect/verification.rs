@@ -26,9 +26,12 @@ pub async fn run(data_dir: &Path, globals: &Globals) -> Result<(), CliError> {
 }
 
 async fn read(data_dir: &Path) -> Result<Verification, CliError> {
-    let (progress, cancel) = (VerifyProgress::default(), CancellationToken::new());
+    let progress = VerifyProgress::default();
+    let cancel = CancellationToken::new();
     let mut interrupt = Interrupt::listen()?;
-    let (dir, for_task, cancelled) = (data_dir.to_owned(), progress.clone(), cancel.clone());
+    let dir = data_dir.to_owned();
+    let for_task = progress.clone();
+    let cancelled = cancel.clone();
     let reading = spawn_blocking(move || verify(&dir, &for_task, &cancelled));
     let what = format!("reading {}", data_dir.display());
     let reading = with_bar(&what, || progress.get(), reading);
@@ -113,7 +116,8 @@ impl ShownVerification {
 fn render(found: &Verification, data_dir: &Path) -> String {
     let number = |number: Option<u64>| number.map_or_else(|| human::NONE.to_owned(), |it| it.to_string());
     let row = |files: &VerifiedFiles| {
-        let (count, bytes) = (files.files.to_string(), human::bytes(files.bytes));
+        let count = files.files.to_string();
+        let bytes = human::bytes(files.bytes);
         vec![files.what.to_owned(), count, bytes, number(files.entries)]
     };
     let read = output::table(&["READ", "FILES", "SIZE", "ENTRIES"], found.files.iter().map(row));

@@ -164,7 +164,8 @@ fn read(file: &File, range: Range<u64>) -> Result<Vec<u8>> {
 }
 
 fn digest(file: &File, range: Range<u64>) -> Result<String> {
-    let (mut hash, mut digest) = (aws_lc_rs::digest::Context::new(&SHA256), "sha256:".to_owned());
+    let mut hash = aws_lc_rs::digest::Context::new(&SHA256);
+    let mut digest = "sha256:".to_owned();
     for start in range.clone().step_by(READ_BYTES as usize) {
         hash.update(&read(file, start..range.end.min(start + READ_BYTES))?);
     }

@@ -12,16 +12,15 @@ use super::args::{JudgeArgs, Scores};
 use super::language::read_with_headers;
 
 pub fn read(args: &JudgeArgs, languages: &Languages) -> Result<Problem> {
-    let (checking, directory) = (&args.checking, args.tests.clone().unwrap_or_default());
+    let checking = &args.checking;
+    let directory = args.tests.clone().unwrap_or_default();
     let style = checking.checker_style.map(v1::CheckerStyle::from).unwrap_or_default().into();
     let jury = |path: &PathBuf| {
         let program = v1::JobProgram { style, ..Default::default() };
         read_with_headers(path, languages).map(|source| Jury { source, program })
     };
-    let (checker, interactor) = (
-        checking.checker.as_ref().map(jury).transpose()?,
-        checking.interactor.as_ref().map(jury).transpose()?,
-    );
+    let checker = checking.checker.as_ref().map(jury).transpose()?;
+    let interactor = checking.interactor.as_ref().map(jury).transpose()?;
     let has_jury = checker.is_some() || interactor.is_some();
     ensure!(has_jury || checking.checker_style.is_none(), "--checker-style needs --checker or --interactor");
     let test = |pair: layout::Pair| Test {

@@ -107,7 +107,9 @@ async fn run_all(
     let runs =
         stream::iter(tasks).map(|(index, task)| Box::pin(async move { (index, batch.run(task).await) }));
     let all = async {
-        let (mut runs, mut jobs, mut failure) = (runs.buffer_unordered(PARALLEL_JOBS), Vec::new(), None);
+        let mut runs = runs.buffer_unordered(PARALLEL_JOBS);
+        let mut jobs = Vec::new();
+        let mut failure = None;
         loop {
             let error = tokio::select! {
                 signal = interrupt.received() => CliError::Exit(128 + signal),
@@ -140,9 +142,12 @@ struct Batch<'a> {
 
 impl Batch<'_> {
     async fn run(&self, task: v1::JobTask) -> Result<v1::Job, CliError> {
-        let (client, sandbox) = (&self.context.client, self.sandbox.clone());
+        let client = &self.context.client;
+        let sandbox = self.sandbox.clone();
         let is_builtin = sandbox.template == "judge" && sandbox.template_namespace.is_empty();
-        let (namespace, sandbox, task) = (self.context.namespace(), Some(sandbox), Some(task));
+        let namespace = self.context.namespace();
+        let sandbox = Some(sandbox);
+        let task = Some(task);
         let mut request = v1::SubmitJobRequest { namespace, sandbox, task, ..Default::default() };
         self.step.replace("uploading the sources".to_owned());
         self.stop
@@ -170,7 +175,8 @@ impl Batch<'_> {
 
     /// Waits for a job, which its own limits bound. Deletes it if the wait ends early.
     async fn finish_or_delete(&self, job: v1::Job) -> Result<v1::Job, CliError> {
-        let (job_id, namespace) = (job.job_id.clone(), job.namespace.clone());
+        let job_id = job.job_id.clone();
+        let namespace = job.namespace.clone();
         let client = self.context.client.with_deadline(CALL_DEADLINE);
         let waiting =
             timeout(self.context.chosen_deadline().unwrap_or(Duration::MAX), wait(&client, job, &self.step));

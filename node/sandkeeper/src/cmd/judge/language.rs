@@ -48,7 +48,8 @@ pub fn language_of<'a>(source: &Source, languages: &'a Languages) -> Result<&'a 
 
 /// Like [`Source::read`]. A single file in a compiled language gets the header files beside it.
 pub fn read_with_headers(path: &Path, languages: &Languages) -> Result<Source> {
-    let (mut source, directory) = (Source::read(path)?, path.with_file_name("."));
+    let mut source = Source::read(path)?;
+    let directory = path.with_file_name(".");
     if source.is_directory || language_of(&source, languages)?.compile_command(&[]).is_none() {
         return Ok(source);
     }

@@ -88,7 +88,8 @@ async fn derive_limit(
         (0..plan.entries.len()).filter(|index| plan.entries[*index].expected.bounds_time()).collect();
     let jobs = Box::pin(judge(context, plan, &correct, MEASURING_TIME)).await?;
     let times = jobs.iter().filter_map(|(index, job)| {
-        let (entry, result) = (&plan.entries[*index], job.result.as_ref()?);
+        let entry = &plan.entries[*index];
+        let result = job.result.as_ref()?;
         let timed = plan.tests.iter().zip(&result.cases).filter(|(test, _)| !entry.expected.is_untimed(test));
         let time = timed.filter_map(|(_, case)| Duration::try_from(case.cpu_time?).ok()).max()?;
         entry.expected.is_measured(result, &plan.tests).then_some((entry, time))

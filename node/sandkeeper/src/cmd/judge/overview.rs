@@ -38,7 +38,9 @@ pub fn report(
     limit: Duration,
     output: Output,
 ) -> Result<(), CliError> {
-    let (mut solutions, mut rows, mut errors) = (Vec::new(), Vec::new(), BTreeSet::new());
+    let mut solutions = Vec::new();
+    let mut rows = Vec::new();
+    let mut errors = BTreeSet::new();
     for (entry, job) in judged {
         let result = job.as_ref().and_then(|job| job.result.clone()).unwrap_or_default();
         errors.extend(job.iter().filter(|job| job.status() == JobStatus::Failed).map(|job| &job.reason));

@@ -94,7 +94,8 @@ pub fn load(args: &JudgeArgs) -> Result<Plan> {
         Some(path) => package::read(path, scratch.path())?,
         None => directory::read(args, &languages)?,
     };
-    let (own, limits) = (std::mem::take(&mut problem.solutions), &args.limits);
+    let own = std::mem::take(&mut problem.solutions);
+    let limits = &args.limits;
     let memory = limits.memory_limit.or(problem.limits.memory).unwrap_or(DEFAULT_MEMORY);
     // Whoever has redefined Python gets that definition.
     let pypy = languages.get(PYPY).filter(|_| languages.get(PYTHON) == Languages::builtin().get(PYTHON));
@@ -205,7 +206,8 @@ struct Builder<'a> {
 impl Builder<'_> {
     /// The task without a solution, cases and a limit on CPU time.
     fn task(&self) -> Result<v1::JobTask> {
-        let (limits, Problem { task, checker, interactor, .. }) = (&self.args.limits, self.problem);
+        let limits = &self.args.limits;
+        let Problem { task, checker, interactor, .. } = self.problem;
         Ok(v1::JobTask {
             time_limit: limits
                 .time_limit

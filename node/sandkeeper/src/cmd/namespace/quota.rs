@@ -217,7 +217,8 @@ pub async fn run(args: QuotaArgs, context: &Context) -> Result<(), CliError> {
             context.output.response(&found, |_| view::quotas(default.chain(&found.quotas)))
         }
         QuotaCommand::Delete(which) => {
-            let (namespace, default_quota) = (which.namespace(context)?, which.default);
+            let namespace = which.namespace(context)?;
+            let default_quota = which.default;
             let request =
                 v1::SetQuotaRequest { namespace, default_quota, delete: true, ..Default::default() };
             context.output.response(&context.client.set_quota(request).await?, |deleted| {

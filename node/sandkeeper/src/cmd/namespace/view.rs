@@ -51,7 +51,8 @@ fn totals(quota: &v1::Quota) -> Vec<String> {
         let most = limit(most, show);
         if quota.namespace.is_empty() { most } else { format!("{}/{most}", show(used)) }
     };
-    let (used, limits) = (quota.used.unwrap_or_default(), quota.limits.unwrap_or_default());
+    let used = quota.used.unwrap_or_default();
+    let limits = quota.limits.unwrap_or_default();
     vec![
         name(quota),
         cell(used.sandboxes, limits.sandboxes, |count| count.to_string()),

@@ -67,7 +67,8 @@ pub struct Given {
 impl Given {
     /// Asks all addresses in `--servers` concurrently.
     pub async fn probe(context: &Context) -> Result<Self, CliError> {
-        let (client, deadline) = (context.client.clone(), context.client.deadline());
+        let client = context.client.clone();
+        let deadline = context.client.deadline();
         let mut timeout = (deadline / DEADLINE_SHARE).max(NODE_TIMEOUT).min(deadline);
         let patient = AbortOnDropHandle::new(tokio::spawn(async move { client.status().await }));
         let mut probes = all(&context.client, context.client.servers(), timeout).await;

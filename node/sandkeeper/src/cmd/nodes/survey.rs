@@ -69,7 +69,8 @@ impl Survey {
 
     /// The first `given` probes are those of `--servers`.
     fn of(found: &Given, given: usize) -> Self {
-        let (mut members, given) = (members(found).to_vec(), &found.probes[..given]);
+        let mut members = members(found).to_vec();
+        let given = &found.probes[..given];
         members.sort_by(|a, b| a.name.cmp(&b.name));
         let has_cluster = !members.is_empty();
         let mut survey =
@@ -89,7 +90,8 @@ impl Survey {
     }
 
     fn add_member(&mut self, member: &v1::Member, found: &Given) {
-        let (name, address) = (&member.name, &member.api_address);
+        let name = &member.name;
+        let address = &member.api_address;
         // The member's own address comes first, because a given one may be a balancer.
         let reached = at(found, address).into_iter().chain(&found.probes).find_map(|probe| {
             let node = probe.result.as_ref().ok().filter(|node| is(node, member, found))?;
@@ -120,7 +122,8 @@ impl Survey {
 
     /// Accounts for an address in `--servers` that no member advertises.
     fn add_given(&mut self, probe: &Probe, members: &[v1::Member], found: &Given) {
-        let (address, result) = (&probe.address, probe.result.as_ref().map_err(probe::reason));
+        let address = &probe.address;
+        let result = probe.result.as_ref().map_err(probe::reason);
         match &result {
             Err(why) => {
                 let message = format!("{address} in --servers did not respond: {why}.");
@@ -132,7 +135,8 @@ impl Survey {
             Ok(_) => {}
         }
         if !self.has_cluster {
-            let (server, name) = (address.clone(), address.clone());
+            let server = address.clone();
+            let name = address.clone();
             self.nodes.push(NodeResponse { server, name, result: result.cloned() });
         }
     }

@@ -235,7 +235,8 @@ mod tests {
             "ready-http=80/healthz egress-allow=10.0.0.1,a.test:22",
             "ready-command=true",
         ] {
-            let (mut line, mut file) = (vec!["web".to_owned()], vec!["name: web".to_owned()]);
+            let mut line = vec!["web".to_owned()];
+            let mut file = vec!["name: web".to_owned()];
             for flag in common.split(' ').chain(probe.split(' ')) {
                 let (key, value) = flag.split_once('=').unwrap_or((flag, "true"));
                 line.push(format!("--{flag}"));

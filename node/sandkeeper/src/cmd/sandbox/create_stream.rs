@@ -26,7 +26,8 @@ const PROGRESS_EVERY: Duration = Duration::from_secs(2);
 /// Creates the sandboxes in a file one at a time, and prints a line for each response.
 pub async fn run(file: &Path, context: &Context) -> Result<(), CliError> {
     let (lines, creates) = mpsc::channel(READ_AHEAD);
-    let (path, from) = (file.to_owned(), text_file::name(file));
+    let path = file.to_owned();
+    let from = text_file::name(file);
     // Opening a named pipe waits for its writer.
     let opened = try_blocking(move || text_file::open(&path)).await.map_err(anyhow::Error::from)?;
     let input = opened.map_err(|error| CliError::Usage(format!("{error:#}")))?;
@@ -190,7 +191,8 @@ mod tests {
         let (sender, mut receiver) = mpsc::channel(16);
         read_lines(text.as_bytes(), "jobs", &sender);
         drop(sender);
-        let (mut names, mut error) = (Vec::new(), None);
+        let mut names = Vec::new();
+        let mut error = None;
         while let Some(line) = receiver.blocking_recv() {
             match line {
                 Ok(entry) => names.push(entry.create.name),

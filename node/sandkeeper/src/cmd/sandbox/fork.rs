@@ -91,7 +91,8 @@ pub async fn run(args: ForkArgs, context: &Context) -> Result<(), CliError> {
             checkpoints::make(&transfers::refs(&source, |_| true), context).await?;
         }
     }
-    let (doing, fork) = (format!("forking {}", args.source), Box::pin(context.client.fork(request)));
+    let doing = format!("forking {}", args.source);
+    let fork = Box::pin(context.client.fork(request));
     let v1::ForkSandboxResponse { header, sandbox } =
         transfers::of_sandbox(&doing, &context.client, &source, fork).await?;
     // A copy of the root file system is another image.

@@ -120,7 +120,8 @@ pub(in crate::cmd) fn specification(
     };
     // The egress options have rows of their own.
     let mut options = sandbox.options.as_deref().cloned().unwrap_or_default();
-    let (deny, headers) = (take(&mut options.egress_deny), take(&mut options.egress_headers));
+    let deny = take(&mut options.egress_deny);
+    let headers = take(&mut options.egress_headers);
     let intercepts = take(&mut options.egress_intercept);
     vec![
         ("image", sandbox.image.clone()),

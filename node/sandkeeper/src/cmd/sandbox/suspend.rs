@@ -128,7 +128,8 @@ fn warn_or_fail(warning: &str, strict: bool) -> Result<(), CliError> {
 
 /// Waits until a save has succeeded or failed. The phase may be SUSPENDED both before and after, so this polls.
 async fn after_save(saving: &v1::Sandbox, context: &Context) -> Result<v1::GetSandboxResponse, CliError> {
-    let (name, limit) = (&saving.name, context.chosen_deadline().unwrap_or(wait::DEADLINE));
+    let name = &saving.name;
+    let limit = context.chosen_deadline().unwrap_or(wait::DEADLINE);
     let began = Instant::now();
     let poll = async {
         while began.elapsed() < limit {
@@ -147,7 +148,8 @@ async fn after_save(saving: &v1::Sandbox, context: &Context) -> Result<v1::GetSa
 
 async fn until_saved(saving: &v1::Sandbox, context: &Context) -> Result<v1::GetSandboxResponse, CliError> {
     let found = after_save(saving, context).await?;
-    let (name, sandbox) = (&saving.name, found.sandbox.clone().unwrap_or_default());
+    let name = &saving.name;
+    let sandbox = found.sandbox.clone().unwrap_or_default();
     Err(CliError::Failed(match sandbox.suspension() {
         Suspension::Saved => return Ok(found),
         Suspension::Frozen => {

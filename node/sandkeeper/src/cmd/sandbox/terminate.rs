@@ -138,6 +138,7 @@ pub async fn until_gone(
     let gone = with_progress(&what, client.wait(target::by_id(&sandbox), [v1::Phase::Gone])).await?;
     // If the sandbox was gone before the wait began, the server no longer knows its name.
     let named = |gone| v1::Sandbox { name: sandbox.name, namespace: sandbox.namespace, ..gone };
-    (answer.header, answer.sandbox) = (gone.header, gone.sandbox.map(named));
+    answer.header = gone.header;
+    answer.sandbox = gone.sandbox.map(named);
     Ok(())
 }

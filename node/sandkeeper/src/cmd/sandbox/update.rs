@@ -166,7 +166,8 @@ impl UpdateArgs {
 
 /// Updates and prints the sandbox.
 pub async fn run(mut args: UpdateArgs, context: &Context) -> Result<(), CliError> {
-    let (target, wait) = (args.target.resolve(context).await?, args.wait);
+    let target = args.target.resolve(context).await?;
+    let wait = args.wait;
     let secrets = std::mem::take(&mut args.secrets).read().await?;
     let changes_egress = args.egress != EgressArgs::default() || !args.unset_egress.is_empty();
     let sets_secrets = !secrets.is_empty();
@@ -420,7 +421,8 @@ mod tests {
             envs: [("A".into(), value.into())].into(),
             ..Default::default()
         };
-        let (running, stopped) = (sandbox(v1::Phase::Running, "1"), sandbox(v1::Phase::Stopped, "1"));
+        let running = sandbox(v1::Phase::Running, "1");
+        let stopped = sandbox(v1::Phase::Stopped, "1");
         assert!(effect(&running, &running, false).contains("unchanged"));
         assert!(effect(&running, &sandbox(v1::Phase::Pending, "2"), false).starts_with("Restarting"));
         assert!(effect(&stopped, &sandbox(v1::Phase::Stopped, "2"), false).contains("next start"));

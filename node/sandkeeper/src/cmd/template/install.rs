@@ -77,7 +77,8 @@ impl InstallFlags {
             )
             .into());
         }
-        let (args, mut base) = (self.flags.args()?, self.base_image.clone());
+        let args = self.flags.args()?;
+        let mut base = self.base_image.clone();
         if let Some(path) = base.take_if(|base| base.starts_with(['/', '.'])) {
             let imported =
                 Box::pin(import(client, namespace, path.into(), Some(IMPORTED_BASE.to_owned()))).await?;

@@ -171,7 +171,8 @@ fn hide_unsupported(arg: clap::Arg) -> clap::Arg {
 
 /// Runs the subcommand.
 pub async fn run(args: TemplateArgs, context: &Context) -> Result<(), CliError> {
-    let (client, output) = (&context.client, context.output);
+    let client = &context.client;
+    let output = context.output;
     let namespace = context.namespace();
     let row = |template: &Option<_>| view::rows(template.as_slice(), Some(&namespace), human::now_nanos());
     match args.command {
@@ -272,7 +273,8 @@ async fn create(args: CreateArgs, context: &Context) -> Result<v1::CreateTemplat
     if warm_max.is_some_and(|warm_max| warm_max < warm_min) {
         return Err(CliError::Usage("--warm-max must be at least --warm-min".to_owned()));
     }
-    let (namespace, warm_max) = (context.namespace(), warm_max.unwrap_or_default());
+    let namespace = context.namespace();
+    let warm_max = warm_max.unwrap_or_default();
     let given = v1::CreateSandboxRequest { no_memory_snapshot, ..spec::given(spec, life, &egress, mounts)? };
     let spec = Some(v1::CreateSandboxRequest { secret_envs: secrets.read().await?, ..given });
     if !build.is_given() {
@@ -289,7 +291,9 @@ async fn create(args: CreateArgs, context: &Context) -> Result<v1::CreateTemplat
         return Err(anyhow!("template {name} already exists; rebuild it with `{update}`").into());
     }
     let mut request = build.prepare(context).await?;
-    (request.template_spec, request.warm_min, request.warm_max) = (spec, Some(warm_min), warm_max);
+    request.template_spec = spec;
+    request.warm_min = Some(warm_min);
+    request.warm_max = warm_max;
     let v1::GetTemplateResponse { header, template } = build::run(name, request, context).await?;
     Ok(v1::CreateTemplateResponse { header, template })
 }

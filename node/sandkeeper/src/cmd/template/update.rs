@@ -107,7 +107,8 @@ pub async fn run(args: UpdateArgs, context: &Context) -> Result<v1::UpdateTempla
             request.expected_revision = template.revision;
         }
         let (spec, kept_secrets) = changes.apply(template)?;
-        (request.spec, request.keep_secret_envs) = (Some(spec), kept_secrets);
+        request.spec = Some(spec);
+        request.keep_secret_envs = kept_secrets;
     }
     Ok(client.update_template(request).await?)
 }
@@ -131,8 +132,8 @@ async fn rebuild(
     request.template_spec = Some(v1::CreateSandboxRequest { image: String::new(), ..spec });
     if warm_min.or(warm_max).is_some() {
         let warm_min = warm_min.unwrap_or(template.warm_min);
-        (request.warm_min, request.warm_max) =
-            (Some(warm_min), warm_max.unwrap_or(template.warm_max.max(warm_min)));
+        request.warm_min = Some(warm_min);
+        request.warm_max = warm_max.unwrap_or(template.warm_max.max(warm_min));
     }
     let v1::GetTemplateResponse { header, template } = build::run(template.name, request, context).await?;
     Ok(v1::UpdateTemplateResponse { header, template })

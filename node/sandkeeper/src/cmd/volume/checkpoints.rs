@@ -69,14 +69,16 @@ pub async fn wait(
     let timeout = context.chosen_deadline().unwrap_or(DEFAULT_UPLOAD_DEADLINE);
     let began = Instant::now();
     let poll = async {
-        let (mut healthy_at, mut most_done) = (began, 0);
+        let mut healthy_at = began;
+        let mut most_done = 0;
         loop {
             let mut left = transfers::read(&client, volumes).await?;
             left.retain(&pending);
             let done =
                 left.iter().flat_map(|volume| &volume.transfer).map(|transfer| transfer.done_bytes).sum();
             if done > most_done || left.iter().all(|volume| upload_error(volume).is_none()) {
-                (healthy_at, most_done) = (Instant::now(), u64::max(done, most_done));
+                healthy_at = Instant::now();
+                most_done = u64::max(done, most_done);
             }
             let timed_out = (began.elapsed() >= timeout).then_some(Obstacle::TimedOut(timeout));
             let keeps_failing = healthy_at.elapsed() >= FAILING_FOR || timed_out.is_some();

@@ -152,7 +152,8 @@ enum VolumeCommand {
 
 /// Runs the subcommand.
 pub async fn run(args: VolumeArgs, context: &Context) -> Result<(), CliError> {
-    let (client, output) = (&context.client, context.output);
+    let client = &context.client;
+    let output = context.output;
     let named = |name| v1::VolumeRef { namespace: context.namespace(), name };
     match args.command {
         VolumeCommand::Create { name, size, from, id } => {

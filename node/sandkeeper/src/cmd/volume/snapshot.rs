@@ -67,7 +67,9 @@ enum SnapshotCommand {
 
 /// Runs the subcommand.
 pub async fn run(args: SnapshotArgs, context: &Context) -> Result<(), CliError> {
-    let (client, output, namespace) = (&context.client, context.output, context.namespace());
+    let client = &context.client;
+    let output = context.output;
+    let namespace = context.namespace();
     match args.command {
         SnapshotCommand::Create { name, volume, ready, from_last_checkpoint } => {
             let volume = v1::VolumeRef { namespace, name: volume };

@@ -80,7 +80,9 @@ async fn report<T>(
 }
 
 fn step(what: &str, volumes: &[v1::Volume]) -> Step {
-    let (mut parts, mut done, mut total) = (Vec::new(), 0, 0);
+    let mut parts = Vec::new();
+    let mut done = 0;
+    let mut total = 0;
     for volume in volumes {
         let Some(transfer) = &volume.transfer else { continue };
         let retry = match transfer.error.as_str() {

@@ -110,7 +110,8 @@ async fn collect(verb: &str, mut stream: VolumeResultStream) -> Result<v1::Volum
         while let Some(v1::VolumeResults { results, total, read_bytes }) = stream.next().await? {
             let mut all = all.borrow_mut();
             all.results.extend(results);
-            (all.total, all.read_bytes) = (total, read_bytes);
+            all.total = total;
+            all.read_bytes = read_bytes;
         }
         Ok::<_, CliError>(())
     };
@@ -183,8 +184,8 @@ fn table(found: &v1::VolumeResults, with_healthy: bool, summary: &str) -> String
         ]
     };
     let rows: Vec<_> = shown.map(row).collect();
-    let (damaged, repaired) =
-        (count(found, CheckpointHealth::Damaged), count(found, CheckpointHealth::Repaired));
+    let damaged = count(found, CheckpointHealth::Damaged);
+    let repaired = count(found, CheckpointHealth::Repaired);
     let summary = format!("{summary}: {damaged} damaged, {repaired} repaired.");
     if rows.is_empty() {
         return summary;

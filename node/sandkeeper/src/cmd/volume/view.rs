@@ -141,7 +141,8 @@ pub fn loss(volume: &v1::Volume, now: i64) -> String {
 }
 
 fn transfer(transfer: &v1::Transfer) -> String {
-    let (done, total) = (human::bytes(transfer.done_bytes), human::bytes(transfer.total_bytes));
+    let done = human::bytes(transfer.done_bytes);
+    let total = human::bytes(transfer.total_bytes);
     let amount = if transfer.total_bytes == 0 { String::new() } else { format!(" {done} of {total}") };
     let text = format!("{}{amount}", transfers::verb(transfer));
     if transfer.error.is_empty() { text } else { format!("{text}; retrying after: {}", transfer.error) }

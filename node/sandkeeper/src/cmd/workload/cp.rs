@@ -90,11 +90,13 @@ fn local_options(path: &str, keep_owners: bool) -> UnpackOptions {
 pub async fn run(args: CpArgs, context: &Context) -> Result<(), CliError> {
     let what = format!("copying {} to {}", args.source, args.destination);
     let copied = Arc::new(AtomicU64::new(0));
-    let (counted, seen) = (Arc::clone(&copied), || (copied.load(Ordering::Relaxed), 0));
+    let counted = Arc::clone(&copied);
+    let seen = || (copied.load(Ordering::Relaxed), 0);
     let start = async |name: String, task| {
         Ok::<_, CliError>(context.client.exec(target::named(&name, context).await?, task).await?)
     };
-    let (user, keep_owners) = (args.user.unwrap_or_default(), args.archive);
+    let user = args.user.unwrap_or_default();
+    let keep_owners = args.archive;
     match (end(&args.source), end(&args.destination)) {
         (End::Sandbox { name, path }, to @ (End::Here(_) | End::Stream)) => {
             let options = local_options(&path, keep_owners);

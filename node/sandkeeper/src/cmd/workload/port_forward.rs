@@ -72,7 +72,8 @@ pub async fn run(args: &PortForwardArgs, context: &Context) -> Result<(), CliErr
     let sandbox = by_id(&find(args, context).await?);
     let mut interrupt = Interrupt::listen()?;
     sandkeeper_daemons::service::allow_open_files();
-    let (mut listeners, mut forwarded) = (Vec::new(), Vec::new());
+    let mut listeners = Vec::new();
+    let mut forwarded = Vec::new();
     for &(local, remote_port) in &args.ports {
         let address = SocketAddr::new(args.address, local);
         let listener = TcpListener::bind(address).await.map_err(|error| {

@@ -68,7 +68,8 @@ fn init(args: &InitArgs, output: Output) -> Result<(), CliError> {
         None => (format!("node/{node}"), Vec::new()),
     });
     // Check everything first, so that a mistake leaves no half-made directory.
-    let (mut profiles, mut paths) = (Vec::new(), HashSet::new());
+    let mut profiles = Vec::new();
+    let mut paths = HashSet::new();
     for (path, hosts) in nodes.chain([("admin/admin".to_owned(), Vec::new())]) {
         let identity = Identity::from_path(&args.cluster, &path).map_err(usage)?;
         if !paths.insert(relative_dir(&identity).map_err(usage)?) {

@@ -38,7 +38,8 @@ impl TokenFile {
         // A symbolic link stays, and its target is replaced.
         let path = fs::canonicalize(path).or_else(|_| path::absolute(path))?;
         let parent = path.parent().context("it has no directory")?;
-        let (directory, replacement) = (File::open(parent)?, NamedTempFile::new_in(parent)?);
+        let directory = File::open(parent)?;
+        let replacement = NamedTempFile::new_in(parent)?;
         if let Some(old) = old {
             fchown(&replacement, Some(old.uid()), Some(old.gid())).context("cannot keep its owner")?;
             replacement.as_file().set_permissions(old.permissions())?;

@@ -151,7 +151,8 @@ async fn fetch(mut stream: BackupStream, part: &Path) -> Result<(), CliError> {
         // No write may be pending if the next read fails and the file is reused.
         file.flush().await.with_context(failed)?;
     }
-    let (received, expected) = (stream.received(), stream.header().bytes);
+    let received = stream.received();
+    let expected = stream.header().bytes;
     if received != expected {
         return Err(
             anyhow!("the backup is incomplete: received {received} of {expected} bytes; try again").into()
@@ -182,7 +183,8 @@ pub async fn restore(
     let ca = keys.as_deref().map(CaDirectory::open).transpose()?;
     let downloaded = stored::download(&file).await?;
     let from = downloaded.as_ref().map_or_else(|| file.clone(), |copy| copy.path().to_owned());
-    let (to, called) = (data_dir.clone(), name.clone());
+    let to = data_dir.clone();
+    let called = name.clone();
     let now = human::now_nanos();
     let restored = blocking(move || backup::restore(&from, &to, &called, now).map_err(Error::new));
     let RestoredInfo { backup, cluster_id, node_id } = with_progress("restoring", restored).await?;
@@ -265,7 +267,8 @@ mod tests {
     #[test]
     fn a_restore_prints_the_next_steps() {
         let backup = backup();
-        let (data_dir, name) = ("/var/lib/sandkeeper".into(), "node-1".into());
+        let data_dir = "/var/lib/sandkeeper".into();
+        let name = "node-1".into();
         let restored =
             ShownRestore { backup, data_dir, name, cluster_id: "9a11".into(), node_id: "1".into() };
         insta::assert_snapshot!(restored_text(&restored), @r"

@@ -89,7 +89,9 @@ impl Demo<'_> {
         if sandbox.phase() == v1::Phase::Running {
             return Ok(sandbox);
         }
-        let (name, phase, reason) = (&sandbox.name, human::phase(&sandbox), &sandbox.reason);
+        let name = &sandbox.name;
+        let phase = human::phase(&sandbox);
+        let reason = &sandbox.reason;
         Err(CliError::Failed(anyhow!("{name} is {phase}: {reason}")))
     }
 

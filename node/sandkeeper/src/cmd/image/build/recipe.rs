@@ -54,12 +54,14 @@ impl RecipeArgs {
         flags: BuildFlags,
         context: &Context,
     ) -> Result<Box<v1::StartBuildRequest>, CliError> {
-        let (client, namespace) = (&context.client, context.namespace());
+        let client = &context.client;
+        let namespace = context.namespace();
         let args = flags.args()?;
         let (contexts, mut request) = blocking(move || self.read(&dir, args)).await?;
         client.require_version(versions::IMAGES, "building an image").await?;
         Box::pin(flags.fill(&mut request, client, &namespace)).await?;
-        let (recipe, mut blobs) = (request.recipe.get_or_insert_default(), BTreeMap::new());
+        let recipe = request.recipe.get_or_insert_default();
+        let mut blobs = BTreeMap::new();
         let cache = (recipe.no_cache_from_line == 0).then_some(context);
         recipe.context = pack(contexts.main, Some(contexts.dockerfile), cache, &mut blobs).await?;
         for (name, source) in contexts.named {
@@ -85,7 +87,8 @@ impl RecipeArgs {
             args.get("BUILDKIT_CONTEXT_KEEP_GIT_DIR").is_some_and(|value| parse::boolean(value) == Ok(true));
         let main = Source::open(dir, keeps_git)?;
         let (path, dockerfile) = main.dockerfile(self.file.as_deref())?;
-        let (mut options, mut named) = (self.options.into_options(), Vec::new());
+        let mut options = self.options.into_options();
+        let mut named = Vec::new();
         for (name, value) in BTreeMap::from_iter(self.build_context) {
             if let Some(image) = value.strip_prefix("docker-image://") {
                 options.named_images.insert(name, image.to_owned());

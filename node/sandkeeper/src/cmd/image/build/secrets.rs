@@ -24,7 +24,10 @@ enum Source<'a> {
 
 /// Parses the syntax of `docker build --secret`. Returns the ID and the source.
 fn parse(text: &str) -> Option<(&str, Source<'_>)> {
-    let (mut id, mut kind, mut file, mut variable) = (None, None, None, None);
+    let mut id = None;
+    let mut kind = None;
+    let mut file = None;
+    let mut variable = None;
     for part in text.split(',') {
         let (key, value) = part.split_once('=').filter(|(_, value)| !value.is_empty())?;
         let field = match key {
@@ -55,7 +58,8 @@ pub fn read(flag: &str) -> anyhow::Result<(String, Vec<u8>)> {
             env::var_os(name).context("its environment variable is not set").with_context(failed)?.into_vec()
         }
         Source::File(path) => {
-            let (file, mut value) = (text_file::open(Path::new(path)).with_context(failed)?, Vec::new());
+            let file = text_file::open(Path::new(path)).with_context(failed)?;
+            let mut value = Vec::new();
             file.take(MAX_BYTES + 1).read_to_end(&mut value).with_context(failed)?;
             value
         }

@@ -128,7 +128,9 @@ pub async fn follow(
     print: impl Fn(&v1::BuildLogEntry) -> Result<(), CliError>,
     waiting: impl Fn(&str),
 ) -> Result<v1::GetBuildResponse, CliError> {
-    let (mut log, mut header, mut build) = (client.follow_build(target), None, v1::Build::default());
+    let mut log = client.follow_build(target);
+    let mut header = None;
+    let mut build = v1::Build::default();
     while let Some(part) = log.next().await? {
         part.entries.iter().try_for_each(&print)?;
         let before = std::mem::replace(&mut build, part.build.unwrap_or_default());

@@ -56,7 +56,8 @@ fn spreadsheets_convert(name: &str) -> bool {
 }
 
 fn hours(record: &v1::UsageRecord) -> [f64; 4] {
-    let (memory, storage) = (record.memory_byte_seconds / GIB, record.storage_byte_seconds / GIB);
+    let memory = record.memory_byte_seconds / GIB;
+    let storage = record.storage_byte_seconds / GIB;
     [record.sandbox_seconds, record.cpu_seconds, memory, storage].map(|seconds| seconds / 3600.0)
 }
 

@@ -129,7 +129,8 @@ impl Session<'_> {
     async fn follow(mut self, (mut input, mut output): (ExecInput, ExecOutput)) -> Result<End, CliError> {
         let mut give_up = Instant::now() + RESUME_FOR;
         loop {
-            let (began, offset) = (Instant::now(), output.offset());
+            let began = Instant::now();
+            let offset = output.offset();
             let error = match self.stream(&input, &mut output).await {
                 Err(CliError::Client(error)) if is_transient(&error) => error,
                 end => return end,

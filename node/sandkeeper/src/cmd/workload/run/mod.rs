@@ -92,7 +92,8 @@ pub async fn run(args: RunArgs, context: &Context) -> Result<(), CliError> {
     if signal.is_none() && !sandbox.template.is_empty() && !sandbox.claimed {
         note(spec::origin(&sandbox));
     }
-    let (this, sandbox_id) = (target::by_id(&sandbox), &sandbox.sandbox_id);
+    let this = target::by_id(&sandbox);
+    let sandbox_id = &sandbox.sandbox_id;
     let job = async {
         match command {
             Some(command) => beside::execute(command, args.interaction, &sandbox, args.keep, context).await,
@@ -158,7 +159,8 @@ async fn make(
     interrupt: &mut Interrupt,
     context: &Context,
 ) -> Result<(v1::Sandbox, Option<u8>), CliError> {
-    let (name, what) = (request.name.clone(), format!("creating {}", request.name));
+    let name = request.name.clone();
+    let what = format!("creating {}", request.name);
     let answer = tokio::select! {
         answer = with_progress(&what, Box::pin(create_when_released(client, request.clone()))) => Ok(answer),
         signal = interrupt.received() => Err(signal),
