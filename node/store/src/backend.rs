@@ -74,7 +74,8 @@ impl Backend {
             return relay.create(scope, name, bytes).await;
         }
         self.require_root().await?;
-        let (path, length) = (Path::from(name), bytes.len() as u64);
+        let path = Path::from(name);
+        let length = bytes.len() as u64;
         let written = self.within_deadline(length, self.client()?.put(&path, bytes.into())).await?;
         written.map(drop).map_err(|error| self.failed("write", name, &error))
     }
@@ -206,7 +207,8 @@ impl Backend {
             relay.read(scope, name, range, &mut buffer.bytes).await?;
             return Ok(buffer);
         }
-        let (path, length) = (Path::from(name), range.end - range.start);
+        let path = Path::from(name);
+        let length = range.end - range.start;
         let truncated = || Error::damaged(name, "it is truncated");
         match self.read(name, length, Self::fill(self.client()?, buffer, &path, range.clone())).await {
             Ok(buffer) if buffer.bytes.len() as u64 == length => Ok(buffer),

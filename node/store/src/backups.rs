@@ -241,9 +241,11 @@ mod tests {
     #[tokio::test]
     async fn pruning_deletes_only_this_clusters_oldest_backups() {
         let directory = tempfile::tempdir().unwrap();
-        let (root, file) = (directory.path().join("store"), directory.path().join("file"));
+        let root = directory.path().join("store");
+        let file = directory.path().join("file");
         let store = BackupStore::open(&StoreUrl::directory(&root).unwrap()).await.unwrap();
-        let (ours, theirs) = (Uuid::nil(), Uuid::max());
+        let ours = Uuid::nil();
+        let theirs = Uuid::max();
         fs::write(&file, "state").unwrap();
         assert!(store.upload(id(ours, 1), &file).await.is_err(), "the directory is not a store yet");
         store.create().await.unwrap();

@@ -74,8 +74,10 @@ impl Store {
 
     /// Reads and verifies one part of a blob that has `size` bytes.
     pub async fn read_blob_part(&self, blob: BlobRef, size: u64, number: u64) -> Result<BlobPart, Error> {
-        let (name, length) = (blob.name(number), part_bytes(size, number));
-        let (buffer, range) = (self.blob_buffers.take().await?, 0..length + HASH_BYTES);
+        let name = blob.name(number);
+        let length = part_bytes(size, number);
+        let buffer = self.blob_buffers.take().await?;
+        let range = 0..length + HASH_BYTES;
         let mut buffer = self.backend.get_range_into(buffer, &name, range).await?;
         blocking(move || {
             let (bytes, hash) = buffer.bytes.split_at(length as usize);

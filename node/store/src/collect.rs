@@ -104,7 +104,8 @@ impl Store {
         let mut objects = Objects::new();
         let add = |name: &str, size| objects.extend(ObjectId::parse(name).map(|(_, id)| (id, size)));
         self.backend.list(&volumes_prefix(cluster), add).await?;
-        let (listed, listed_bytes) = (objects.len() as u64, objects.values().sum::<u64>());
+        let listed = objects.len() as u64;
+        let listed_bytes = objects.values().sum::<u64>();
         let walk = move |root: &Path| {
             let mut files = directory::temporary_files(root, &volumes_prefix(cluster))?;
             files.extend(directory::temporary_files(root, &garbage_prefix(cluster))?);
@@ -153,7 +154,8 @@ impl Store {
         roots: &mut Roots,
         objects: &mut Objects,
     ) -> Result<Vec<LostManifest>, Error> {
-        let (mut checkpoints, mut lost) = (std::mem::take(&mut roots.checkpoints), Vec::new());
+        let mut checkpoints = std::mem::take(&mut roots.checkpoints);
+        let mut lost = Vec::new();
         checkpoints.sort_unstable();
         checkpoints.dedup();
         let read = |checkpoint: CheckpointRef| async move {

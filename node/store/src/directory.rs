@@ -38,7 +38,8 @@ pub(crate) fn require_marker(root: &Path) -> io::Result<()> {
 /// `object_store` writes an object as `NAME#NUMBER` and then renames it. A process that is killed leaves that file
 /// behind, and listings hide it.
 pub(crate) fn temporary_files(root: &Path, prefix: &str) -> io::Result<Vec<(PathBuf, String)>> {
-    let (mut found, mut pending) = (Vec::new(), vec![prefix.to_owned()]);
+    let mut found = Vec::new();
+    let mut pending = vec![prefix.to_owned()];
     while let Some(directory) = pending.pop() {
         let entries = match fs::read_dir(root.join(&directory)) {
             Err(error) if error.kind() == ErrorKind::NotFound => continue,

@@ -100,7 +100,8 @@ impl Store {
         drop(blocks);
         let fetch_run = |run: Vec<Block>| {
             let name = packs[run[0].pack as usize].id.name(cluster);
-            let (image, progress) = (image.cloned(), progress.clone());
+            let image = image.cloned();
+            let progress = progress.clone();
             async move {
                 let start = u64::from(run[0].offset);
                 let length: u64 = run.iter().map(|block| u64::from(block.length)).sum();
@@ -113,7 +114,8 @@ impl Store {
     }
 
     async fn fetch_range(&self, pack: &str, range: Range<u64>) -> Result<Buffer, Error> {
-        let (mut failed_at, mut backoff) = (None, Backoff::new(FIRST_RETRY, MAX_RETRY));
+        let mut failed_at = None;
+        let mut backoff = Backoff::new(FIRST_RETRY, MAX_RETRY);
         loop {
             let error = match self.backend.get_range(pack, range.clone()).await {
                 Err(error @ Error::Unavailable { .. }) => error,
@@ -179,8 +181,10 @@ async fn reuse(
     let geometry = manifest.geometry;
     let mut missing = Vec::new();
     for blocks in manifest.blocks.chunks(STEP_BLOCKS) {
-        let (blocks, base, image, progress) =
-            (blocks.to_vec(), base.clone(), image.clone(), progress.clone());
+        let blocks = blocks.to_vec();
+        let base = base.clone();
+        let image = image.clone();
+        let progress = progress.clone();
         missing = blocking(move || {
             let mut buffer = vec![0; geometry.block_size as usize];
             for block in blocks {

@@ -103,7 +103,8 @@ impl Image {
 
     /// Writes `data`, which `source` has at the same offset. The files share it if the file system has reflinks.
     pub fn share(&self, source: &Self, offset: u64, data: &[u8]) -> Result<(), Error> {
-        let (mut from, mut to) = (offset, offset);
+        let mut from = offset;
+        let mut to = offset;
         match rustix::fs::copy_file_range(
             &source.file,
             Some(&mut from),

@@ -89,8 +89,8 @@ impl ObjectId {
             Some(pack) => NonZeroU64::new(u64::from_str_radix(pack, 16).ok()?),
             None => (file == "label").then_some(LABEL),
         };
-        let (cluster, id) =
-            (cluster.parse().ok()?, Self { owner: owner.parse().ok()?, sequence, attempt, pack });
+        let cluster = cluster.parse().ok()?;
+        let id = Self { owner: owner.parse().ok()?, sequence, attempt, pack };
         (id.name(cluster) == name).then_some((cluster, id))
     }
 }

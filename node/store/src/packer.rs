@@ -64,7 +64,8 @@ impl Packer {
             }
             let frame = zstd::bulk::compress(data, COMPRESSION_LEVEL)
                 .map_err(|error| Error::Invalid(format!("cannot compress a block: {error}")))?;
-            let (offset, length) = (step.pack.bytes.len() as u32, frame.len() as u32);
+            let offset = step.pack.bytes.len() as u32;
+            let length = frame.len() as u32;
             step.packed.push(Block { index, pack: 0, offset, length, hash });
             step.pack.bytes.extend_from_slice(&frame);
             if step.pack.bytes.len() >= PACK_BYTES {

@@ -57,7 +57,9 @@ mod tests {
 
     #[test]
     fn a_budget_applies_to_one_agent_upload_and_period() {
-        let (mut budget, now, size) = (Budget::default(), Instant::now(), 1 << 20);
+        let mut budget = Budget::default();
+        let now = Instant::now();
+        let size = 1 << 20;
         let upload = Target { cluster: Uuid::nil(), owner: Uuid::nil(), sequence: 1 };
         for bytes in [(8 << 20) - MIN_OBJECT_BYTES, 1] {
             budget.check("a", upload, size, now).unwrap();

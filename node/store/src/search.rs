@@ -80,7 +80,8 @@ impl Store {
         is_wanted: &impl Fn(Target, i64) -> bool,
         verifier: &mut Verifier,
     ) -> Result<Vec<Found>, Error> {
-        let (mut found, mut sequence) = (Vec::new(), None);
+        let mut found = Vec::new();
+        let mut sequence = None;
         for &(id, written) in manifests {
             if sequence.is_some_and(|sequence| id.sequence != sequence) || found.len() == MAX_ATTEMPTS {
                 break;

@@ -146,7 +146,8 @@ fn has_credentials(url: &Url) -> bool {
 }
 
 fn s3_options(url: &Url) -> Result<Service, InvalidUrl> {
-    let (mut endpoint, mut region) = (None, None);
+    let mut endpoint = None;
+    let mut region = None;
     for (key, value) in url.query_pairs() {
         let previous = match &*key {
             "endpoint" => endpoint.replace(parse_endpoint(&value)?),

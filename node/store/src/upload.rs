@@ -60,7 +60,8 @@ impl Upload {
     /// Prepares the upload of `image`, which must not change while this value is in use. `parent` must stay
     /// referenced until the new checkpoint is, because the two share packs.
     pub fn new(target: Target, image: impl Into<PathBuf>, parent: Option<CheckpointRef>) -> Self {
-        let (image, sent) = (image.into(), Sent::default());
+        let image = image.into();
+        let sent = Sent::default();
         Self {
             target,
             image,
@@ -108,7 +109,8 @@ impl Upload {
         for index in hint.into_iter().flatten().flat_map(|range| geometry.overlapping(range)) {
             suspect[index as usize] = true;
         }
-        let (mut read, mut unchanged) = (Vec::new(), Vec::new());
+        let mut read = Vec::new();
+        let mut unchanged = Vec::new();
         for (index, allocation) in (0..).zip(allocation) {
             match allocation {
                 _ if self.sent.blocks.contains_key(&index) => {}
@@ -189,7 +191,8 @@ impl Store {
             .blocks
             .extend(upload.sent.blocks.values().map(|block| Block { pack: first + block.pack, ..*block }));
         manifest.blocks.sort_by_key(|block| block.index);
-        let (cluster, mut bytes) = (upload.target.cluster, upload.sent.bytes());
+        let cluster = upload.target.cluster;
+        let mut bytes = upload.sent.bytes();
         if let Some(label) = &upload.label {
             let label = label.encode()?;
             bytes += label.len() as u64;
@@ -246,7 +249,9 @@ impl Store {
         manifest: ObjectId,
         upload: &mut Upload,
     ) -> Result<Vec<Block>, Error> {
-        let (cluster, geometry, progress) = (upload.target.cluster, packer.geometry, packer.progress.clone());
+        let cluster = upload.target.cluster;
+        let geometry = packer.geometry;
+        let progress = packer.progress.clone();
         let send = |Step { pack: buffer, packed, unchanged }| async move {
             if packed.is_empty() {
                 return Ok((None, unchanged));
@@ -285,7 +290,8 @@ fn evacuate_sparse_packs(manifest: &mut Manifest, mut budget: u64) -> Vec<u32> {
     let mut evacuated = vec![false; live.len()];
     for pack in sparse {
         let Some(rest) = budget.checked_sub(live[pack]) else { break };
-        (budget, evacuated[pack]) = (rest, true);
+        budget = rest;
+        evacuated[pack] = true;
     }
     let moved = manifest.blocks.extract_if(.., |block| evacuated[block.pack as usize]);
     let mut moved: Vec<_> = moved.map(|block| block.index).collect();

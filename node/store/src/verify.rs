@@ -97,7 +97,8 @@ impl Verifier {
     }
 
     fn fault(&self, cluster: Uuid, pack: &Pack) -> Option<Error> {
-        let (key, length) = ((cluster, pack.id), u64::from(pack.length));
+        let key = (cluster, pack.id);
+        let length = u64::from(pack.length);
         let reason = match self.sizes.get(&key) {
             None => return Some(Error::Missing { object: pack.id.name(cluster) }),
             Some(&size) if size != length => format!("it has {size} bytes instead of {length}"),
@@ -132,7 +133,9 @@ impl Verifier {
         if self.read.len() > MAX_READ_PACKS {
             self.read.clear();
         }
-        let (store, geometry, progress) = (&self.store, manifest.geometry, &self.progress);
+        let store = &self.store;
+        let geometry = manifest.geometry;
+        let progress = &self.progress;
         let read = |(pack, blocks): (Pack, Vec<Block>)| async move {
             let offsets: Vec<_> = blocks.iter().map(|block| block.offset).collect();
             let result = store.read_pack(cluster, pack, blocks, geometry, progress).await;
@@ -155,7 +158,8 @@ impl Store {
     /// Verifies the manifest of each checkpoint, and that each of its packs exists and has the right size. The packs
     /// are not read.
     pub async fn require_complete(&self, checkpoints: Vec<CheckpointRef>) -> Result<(), Error> {
-        let (mut verifier, mut listed) = (Verifier::new(self), BTreeSet::new());
+        let mut verifier = Verifier::new(self);
+        let mut listed = BTreeSet::new();
         for checkpoint in checkpoints {
             let (cluster, _) = locate(&checkpoint)?;
             if listed.insert(cluster) {
