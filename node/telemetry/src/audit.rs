@@ -137,7 +137,8 @@ mod tests {
 
     #[test]
     fn each_second_has_its_budget_of_refusals() {
-        let (mut budget, start) = (Budget(None), Instant::now());
+        let mut budget = Budget(None);
+        let start = Instant::now();
         let taken = [0, 999, 1_000]
             .map(|millis| (0..150).filter(|_| budget.take(start + Duration::from_millis(millis))).count());
         assert_eq!(taken, [100, 0, 100]);

@@ -40,9 +40,11 @@ struct DroppedLogLines;
 impl Collector for DroppedLogLines {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
         let lines = ConstCounter::new(DROPPED_LOG_LINES.load(Ordering::Relaxed));
-        let (name, help) = ("sandkeeper_dropped_log_lines", "Log lines that standard error did not accept.");
+        let name = "sandkeeper_dropped_log_lines";
+        let help = "Log lines that standard error did not accept.";
         lines.encode(encoder.encode_descriptor(name, help, None, lines.metric_type())?)?;
-        let (name, help) = ("sandkeeper_dropped_audit_lines", "Lines that are missing from the audit log.");
+        let name = "sandkeeper_dropped_audit_lines";
+        let help = "Lines that are missing from the audit log.";
         let mut family = encoder.encode_descriptor(name, help, None, lines.metric_type())?;
         for (kind, dropped) in [("access", &DROPPED_ACCESSES), ("refusal", &DROPPED_REFUSALS)] {
             ConstCounter::new(dropped.load(Ordering::Relaxed))

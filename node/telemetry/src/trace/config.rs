@@ -85,7 +85,9 @@ impl Endpoint {
             });
             contents.transpose()
         };
-        let (ca, certificate, key) = (read("CERTIFICATE")?, read("CLIENT_CERTIFICATE")?, read("CLIENT_KEY")?);
+        let ca = read("CERTIFICATE")?;
+        let certificate = read("CLIENT_CERTIFICATE")?;
+        let key = read("CLIENT_KEY")?;
         if certificate.is_some() != key.is_some() {
             let problem = "set both OTEL_EXPORTER_OTLP_CLIENT_CERTIFICATE and OTEL_EXPORTER_OTLP_CLIENT_KEY";
             return Err(Error(problem.to_owned()));

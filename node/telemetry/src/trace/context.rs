@@ -24,7 +24,10 @@ impl TraceContext {
             let text = fields.next().filter(|text| text.len() == digits && is_hex(text))?;
             u128::from_str_radix(text, 16).ok()
         };
-        let (version, trace_id, span_id, flags) = (field(2)?, field(32)?, field(16)?, field(2)?);
+        let version = field(2)?;
+        let trace_id = field(32)?;
+        let span_id = field(16)?;
+        let flags = field(2)?;
         // Only later versions may have more fields.
         let is_complete = version > 0 || fields.next().is_none();
         (is_complete && version != 0xff && trace_id != 0 && span_id != 0).then(|| Self {

@@ -90,7 +90,9 @@ impl Span {
     fn start(parent: TraceContext, span_kind: SpanKind, name: Cow<'static, str>) -> Self {
         let context = TraceContext { span_id: RandomIdGenerator::default().new_span_id(), ..parent };
         let recording = context.sampled.then(|| {
-            let (now, flags, state) = (SystemTime::now(), TraceFlags::SAMPLED, TraceState::default());
+            let now = SystemTime::now();
+            let flags = TraceFlags::SAMPLED;
+            let state = TraceState::default();
             let is_received = matches!(span_kind, SpanKind::Server | SpanKind::Consumer);
             Arc::new(Recording(Mutex::new(Some(SpanData {
                 span_context: SpanContext::new(context.trace_id, context.span_id, flags, false, state),
