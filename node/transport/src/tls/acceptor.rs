@@ -181,7 +181,8 @@ impl Handshakes {
             oldest.abort();
             self.acceptor.report(remote, "too many handshakes are in progress");
         }
-        let (acceptor, remote) = (Arc::clone(&self.acceptor), stream.peer_addr().ok());
+        let acceptor = Arc::clone(&self.acceptor);
+        let remote = stream.peer_addr().ok();
         let task = self.tasks.spawn(async move {
             let mut reported = false;
             let ended = timeout(HANDSHAKE_TIMEOUT, acceptor.handshake(stream, &mut reported)).await;

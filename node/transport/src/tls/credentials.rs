@@ -151,7 +151,8 @@ impl Credentials {
     pub fn reload(&self) -> Result<bool, Error> {
         let Shared { dir, identity, .. } = &*self.0;
         let _alone = self.0.reloading.lock().unwrap_or_else(PoisonError::into_inner);
-        let (texts, previous) = (Texts::read(dir)?, self.current());
+        let texts = Texts::read(dir)?;
+        let previous = self.current();
         if texts == previous.texts {
             return Ok(false);
         }
@@ -185,7 +186,8 @@ impl Credentials {
 
     /// Reloads the files within a second of each change, and logs the outcome. It never returns.
     pub async fn keep_reloading(self) {
-        let (mut previous, mut logged) = (None, None);
+        let mut previous = None;
+        let mut logged = None;
         loop {
             let _ = timeout(RELOAD_INTERVAL, self.0.handshake.notified()).await;
             let this = self.clone();

@@ -67,7 +67,8 @@ impl Dialer {
     /// one, or the server is a proxy, it must have the host name that was dialed. Without it, the system's
     /// roots are read, which blocks, and the host name must match.
     pub fn client(ca: Option<&str>, certificate_and_key: Option<(&str, &str)>) -> Result<Self, Error> {
-        let (mut key, mut cluster) = (None, None);
+        let mut key = None;
+        let mut cluster = None;
         if let Some((certificate, private_key)) = certificate_and_key {
             cluster = CertificateInfo::from_pem(certificate)?.cluster;
             key = Some(certified_key(parse_chain(certificate)?, private_key)?);
