@@ -10,12 +10,13 @@ const PUBLIC_PACKAGE: &str = "sandkeeper.v1";
 
 /// The source of `rpc::ALL`, and of an implementation of `rpc::Unary` for each request of a unary RPC.
 pub(crate) fn rpcs(pool: &DescriptorPool) -> Result<String, Box<dyn Error>> {
-    let (mut rows, mut unary) = (String::new(), String::new());
+    let mut rows = String::new();
+    let mut unary = String::new();
     for service in pool.services() {
         for method in service.methods() {
             let path = format!("/{}/{}", service.full_name(), method.name());
-            let (client_streaming, server_streaming) =
-                (method.is_client_streaming(), method.is_server_streaming());
+            let client_streaming = method.is_client_streaming();
+            let server_streaming = method.is_server_streaming();
             let is_public = service.package_name() == PUBLIC_PACKAGE;
             let rule = if is_public { format!("Some({})", rule(pool, &method)?) } else { "None".to_owned() };
             let is_unary = is_public && !client_streaming && !server_streaming;
@@ -61,7 +62,8 @@ fn rule(pool: &DescriptorPool, method: &MethodDescriptor) -> Result<String, Box<
 /// The values of an enum field, as a list of variants of the Rust enum `name`.
 fn variants(message: &DynamicMessage, field: &str, name: &str) -> Option<String> {
     let field = message.descriptor().get_field_by_name(field)?;
-    let (kind, value) = (field.kind(), message.get_field(&field));
+    let kind = field.kind();
+    let value = message.get_field(&field);
     let variant = |value: &Value| {
         let value = kind.as_enum()?.get_value(value.as_enum_number()?)?;
         let words = value.name().split('_').map(|word| word[..1].to_owned() + &word[1..].to_lowercase());

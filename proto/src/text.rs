@@ -64,7 +64,8 @@ pub fn shorten(text: &str, max_bytes: usize) -> Cow<'_, str> {
         return text.into();
     }
     let half = max_bytes.saturating_sub('…'.len_utf8()) / 2;
-    let (head, tail) = (text.floor_char_boundary(half), text.ceil_char_boundary(text.len() - half));
+    let head = text.floor_char_boundary(half);
+    let tail = text.ceil_char_boundary(text.len() - half);
     format!("{}…{}", &text[..head], &text[tail..]).into()
 }
 
