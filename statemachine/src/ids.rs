@@ -170,10 +170,12 @@ impl SandboxName {
 
     pub(crate) fn key(&self) -> NameKey {
         let mut text = [0; 2 * MAX_LABEL_BYTES + 1];
-        let (namespace, name) = (self.namespace.as_str().as_bytes(), self.name.as_str().as_bytes());
+        let namespace = self.namespace.as_str().as_bytes();
+        let name = self.name.as_str().as_bytes();
         // Neither part can contain the zero byte that separates them.
         text[..namespace.len()].copy_from_slice(namespace);
-        let (begin, end) = (namespace.len() + 1, namespace.len() + 1 + name.len());
+        let begin = namespace.len() + 1;
+        let end = namespace.len() + 1 + name.len();
         text[begin..end].copy_from_slice(name);
         let hash = blake3::hash(&text[..end]);
         let bits = u128::from_le_bytes(*hash.as_bytes().first_chunk().expect("a hash has 32 bytes"));

@@ -114,7 +114,8 @@ impl Quota {
     /// A permanent objection goes before the others.
     pub(crate) fn objection(&self, before: &Usage, after: &Usage) -> Option<Objection> {
         let exceeded = self.dimensions().into_iter().filter_map(|(name, limit, part, format)| {
-            let (used, wanted) = (part(before), part(after));
+            let used = part(before);
+            let wanted = part(after);
             let limit = limit.filter(|limit| wanted > used && wanted > *limit)?;
             Some(Objection::Exceeded { name, format, limit, used, more: wanted - used })
         });
@@ -169,7 +170,9 @@ impl fmt::Display for Objection {
         match *self {
             Self::Exceeded { name, format, limit, used, more } => {
                 let advice = if self.is_permanent() { ASK_FOR_LESS } else { "remove what is not needed" };
-                let (limit, more, used) = (format(limit), format(more), format(used));
+                let limit = format(limit);
+                let more = format(more);
+                let used = format(used);
                 write!(
                     f,
                     "its quota for {name} is {limit}, it uses {used}, and the request needs {more} more; {advice}, or \

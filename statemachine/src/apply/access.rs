@@ -75,7 +75,9 @@ impl State {
                     )));
                 }
                 let mut token = Arc::unwrap_or_clone(self.existing_token(name));
-                (token.spec.hash, token.rotation, token.expires) = (*hash, Some(rotation.clone()), *expires);
+                token.spec.hash = *hash;
+                token.rotation = Some(rotation.clone());
+                token.expires = *expires;
                 token.signing_key.take_if(|_| rotation.earlier.is_empty());
                 AccessRecord::Token(token.into())
             }

@@ -14,7 +14,8 @@ impl State {
         for sandbox in live.filter(|sandbox| sandbox.spec.template.keeps_files()) {
             let rules =
                 |state: &Self| state.sandbox_rules(&sandbox.spec.name.namespace).cloned().unwrap_or_default();
-            let (old, new) = (rules(before), rules(self));
+            let old = rules(before);
+            let new = rules(self);
             if old.stop_on_expiry.is_none() && new.stop_on_expiry.is_some() {
                 self.convert_lifetime(sandbox, &new);
             }
@@ -22,7 +23,8 @@ impl State {
     }
 
     fn convert_lifetime(&mut self, sandbox: &Sandbox, new: &SandboxRules) {
-        let (mut spec, mut expiry) = (SharedSpec::clone(&sandbox.spec.template), sandbox.status.expire_time);
+        let mut spec = SharedSpec::clone(&sandbox.spec.template);
+        let mut expiry = sandbox.status.expire_time;
         if let Some(end) = spec.lifetime_end.take() {
             spec.run_limit = new.max.ttl_nanos().map(|duration| RunLimit { duration, since: self.last_time });
             // The end of a lifetime is rounded up to a second.

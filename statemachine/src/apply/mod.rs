@@ -131,7 +131,8 @@ impl State {
         match &event.kind {
             EventKind::ClusterCreated { cluster_id, cluster_version } => {
                 assert!(self.cluster.is_none(), "the cluster is created only once");
-                let (id, version) = (*cluster_id, *cluster_version);
+                let id = *cluster_id;
+                let version = *cluster_version;
                 self.put_cluster(Cluster {
                     id,
                     version,
@@ -189,7 +190,8 @@ impl State {
         let mut cluster = self.cluster.expect("the cluster is created before any other event");
         match kind {
             EventKind::ClusterRestored { cluster_id } => {
-                let (from, revision) = (cluster.id, self.revision - 1);
+                let from = cluster.id;
+                let revision = self.revision - 1;
                 let backup_time = (cluster.version >= REPAIRS_SINCE).then_some(previous_time);
                 cluster.restored = Some(Restored { from, revision, time, backup_time, confirmed: false });
                 cluster.id = *cluster_id;
@@ -341,8 +343,11 @@ impl State {
     }
 
     fn apply_to_sandbox(&mut self, header: &Header, kind: &EventKind, time: Timestamp) {
-        let (id, revision) = (subject_sandbox(header), self.revision);
-        let (mut used, mut turn, version) = (None, None, self.cluster_version());
+        let id = subject_sandbox(header);
+        let revision = self.revision;
+        let mut used = None;
+        let mut turn = None;
+        let version = self.cluster_version();
         let mut held = 0;
         let found = self.change_sandbox(id, |sandbox| {
             held = sandbox.status.held.len();
@@ -354,7 +359,8 @@ impl State {
                 turn = Some((sandbox.spec.name.namespace.clone(), sandbox.spec.template.pool.clone()));
             }
             check_transition(sandbox, kind, revision);
-            let (old_phase, was_paused) = (sandbox.status.phase, sandbox.status.is_paused());
+            let old_phase = sandbox.status.phase;
+            let was_paused = sandbox.status.is_paused();
             change_status(&mut sandbox.record_mut().status, header, kind, revision, time, version);
             follow_pause(sandbox, old_phase, was_paused, time);
         });
@@ -408,7 +414,8 @@ impl State {
     }
 
     fn finish_sandbox(&mut self, header: &Header, released: Option<Generation>, time: Timestamp) {
-        let (id, revision) = (subject_sandbox(header), self.revision);
+        let id = subject_sandbox(header);
+        let revision = self.revision;
         let removed = self.remove_sandbox(id);
         let sandbox = removed
             .unwrap_or_else(|| panic!("event {revision} refers to sandbox {id}, which does not exist"));

@@ -30,7 +30,8 @@ impl State {
         );
         let ends = (!made_it).then(|| time.plus(memory.retention));
         let key = RequestKey { namespace, id: request.id.clone() };
-        let (digest, retention) = (memory.digest, memory.retention);
+        let digest = memory.digest;
+        let retention = memory.retention;
         self.put_request(&key, RequestRecord { digest, retention, ends, result });
     }
 
@@ -49,7 +50,8 @@ impl State {
                 RequestResult::AgentRemoved { agent: subject_agent(header).clone(), released: *released }
             }
             (EventKind::SandboxCreated(made), Some((id, _))) => {
-                let (id, name) = (id.clone(), made.spec.name.clone());
+                let id = id.clone();
+                let name = made.spec.name.clone();
                 RequestResult::Sandbox { id, name, created: time, revision: self.revision }
             }
             (_, Some((id, name))) => {

@@ -25,7 +25,8 @@ pub(super) fn change_status(
     );
     match kind {
         EventKind::SandboxAllocated { generation, connection } => {
-            let (agent, connection) = (subject_agent(header).clone(), connection.clone());
+            let agent = subject_agent(header).clone();
+            let connection = connection.clone();
             allocate(status, Held { generation: *generation, agent, connection });
             // The agent may refuse it, and it then waits again.
             status.wait_until = kept_wait;
@@ -122,7 +123,8 @@ pub(super) fn change_status(
         EventKind::SandboxSaved { generation } => {
             release(status, *generation);
             assert!(status.held.is_empty(), "a saved sandbox holds no allocation");
-            (status.phase, status.suspension) = (Phase::Stopped, Some(Suspension::Saved));
+            status.phase = Phase::Stopped;
+            status.suspension = Some(Suspension::Saved);
             status.endpoints = Box::default();
         }
         EventKind::SandboxFilesKept(image) => {

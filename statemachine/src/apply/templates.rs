@@ -49,8 +49,10 @@ impl State {
                     template.version = revision;
                 }
                 template.spec = spec.clone().unwrap_or(template.spec);
-                (template.warm, template.revision) = (*warm, revision);
-                (template.backoff, template.blocked) = (None, None);
+                template.warm = *warm;
+                template.revision = revision;
+                template.backoff = None;
+                template.blocked = None;
             }
             TemplateChange::Shared(shared) => {
                 (template.shared, template.revision) = (shared.then_some(()), revision)
@@ -65,7 +67,8 @@ impl State {
     /// Outdates the instances of the templates that take other defaults from their quota than they did `before`.
     pub(super) fn outdate_instances(&mut self, before: &Self) {
         for template in before.templates() {
-            let (disk, spec) = (template.spec.instance.disk.as_ref(), &template.spec.instance.template);
+            let disk = template.spec.instance.disk.as_ref();
+            let spec = &template.spec.instance.template;
             let taken = |state: &Self| {
                 let rules = state.sandbox_rules(&template.name.namespace).cloned().unwrap_or_default();
                 let defaults = rules.effective_defaults();
@@ -140,7 +143,8 @@ impl State {
     }
 
     pub(super) fn apply_claim(&mut self, event: &Event, claim: &SandboxCreated, time: Timestamp) {
-        let (id, revision) = (subject_sandbox(&event.header), self.revision);
+        let id = subject_sandbox(&event.header);
+        let revision = self.revision;
         // The indexes assume that a spec does not change in place.
         let instance = self.remove_sandbox(id).filter(|sandbox| sandbox.spec.template.is_warm());
         let mut sandbox =
@@ -174,7 +178,8 @@ impl State {
         for mount in spec.template.mounts() {
             let mut volume = self.take_volume(&mount.volume).expect("an instance has its volumes");
             // The newest volume of a name wins over that of a terminating predecessor.
-            (volume.name, volume.created) = (mount.name(&spec.name.namespace), time);
+            volume.name = mount.name(&spec.name.namespace);
+            volume.created = time;
             self.put_volume(volume);
         }
     }

@@ -88,7 +88,9 @@ impl State {
             VolumeEvent::MemoryDiscarded => volume.memory = None,
             VolumeEvent::Emptied => {
                 assert!(volume.attached.is_none(), "volume {id} is emptied while it is attached");
-                (volume.pin, volume.head, volume.cached_on) = (None, None, None);
+                volume.pin = None;
+                volume.head = None;
+                volume.cached_on = None;
                 volume.damage = None;
                 volume.discarded = None;
             }

@@ -56,7 +56,8 @@ impl Draft {
                 break;
             }
             let UnknownSandbox { agent, id, generation, origin, adoptable: _ } = unknown;
-            let (agent, id) = (agent.clone(), id.clone());
+            let agent = agent.clone();
+            let id = id.clone();
             told.push(UnknownSandbox {
                 agent,
                 id,

@@ -35,7 +35,8 @@ impl Draft {
             self.push_agent(cause, id, EventKind::AgentRegistered(Box::new(spec.clone())), "");
             return self.answer_agent(id);
         };
-        let (is, was) = (spec.incarnation, known.spec.incarnation);
+        let is = spec.incarnation;
+        let was = known.spec.incarnation;
         let lost = known.status == AgentStatus::Lost;
         if is.ledger != was.ledger && !lost {
             return Err(Rejection::FailedPrecondition(format!(

@@ -193,7 +193,8 @@ impl Draft {
 
     /// Terminates the warm instances that keep a sandbox from moving. It keeps running until they are gone.
     fn evict_for_move(&mut self, sandbox: &Sandbox, left: &mut Left, context: &dyn DecisionContext) {
-        let (state, shape) = (self.state(), sandbox.spec.template.shape());
+        let state = self.state();
+        let shape = sandbox.spec.template.shape();
         if !state.has_warm_instances() || left.checks == 0 {
             return;
         }
@@ -209,7 +210,9 @@ impl Draft {
     /// The reservations of the sandboxes that are still moving. A sandbox gets a new one if its destination no longer
     /// works, or if another leader has stopped it.
     fn renewed_reservations(&self, context: &dyn DecisionContext) -> Reservations {
-        let (state, mut renewed, mut known) = (self.state(), Reservations::default(), BTreeMap::new());
+        let state = self.state();
+        let mut renewed = Reservations::default();
+        let mut known = BTreeMap::new();
         renewed.holds = context.reservations().map(|old| old.holds.clone()).unwrap_or_default();
         for (agent, id) in context.reservations().into_iter().flat_map(Reservations::iter) {
             if state.sandbox(id).is_some_and(|sandbox| state.is_moving(sandbox)) {
@@ -219,7 +222,8 @@ impl Draft {
         }
         let mut checks = MAX_PLACEMENT_CHECKS;
         for sandbox in state.moving() {
-            let (old, shape) = (known.get(&sandbox.id).copied(), sandbox.spec.template.shape());
+            let old = known.get(&sandbox.id).copied();
+            let shape = sandbox.spec.template.shape();
             // Every placement has left room for it, so the other reservations need no check.
             let none = Reservations::default();
             if place_on(state, old, &shape, self.preference_for_move(sandbox, &none, context), None).is_none()
@@ -242,7 +246,8 @@ impl Draft {
         checks: &mut usize,
         context: &dyn DecisionContext,
     ) -> Option<AgentId> {
-        let (state, shape) = (self.state(), sandbox.spec.template.shape());
+        let state = self.state();
+        let shape = sandbox.spec.template.shape();
         *checks = checks.checked_sub(state.ready_count(&shape.pool))?.saturating_sub(reservations.count());
         let preferred = self.preference_for_move(sandbox, reservations, context);
         place(state, &shape, preferred, None).map(|agent| agent.spec.agent_id.clone())

@@ -116,7 +116,8 @@ impl Draft {
         sandbox: &Sandbox,
         change: &EgressChange,
     ) -> Result<Option<SharedSpec>, Rejection> {
-        let (name, old) = (&sandbox.spec.name, &sandbox.spec.template);
+        let name = &sandbox.spec.name;
+        let old = &sandbox.spec.template;
         let new = old.with_egress(change, sandbox.mode_for_egress());
         if new.options == old.options {
             return Ok(None);

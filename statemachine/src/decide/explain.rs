@@ -60,7 +60,8 @@ impl Draft {
         context: &dyn DecisionContext,
     ) -> Result<Outcome, Rejection> {
         let sandbox = self.target(&Target { sandbox: wanted.clone(), expected_revision: None })?;
-        let (state, shape) = (self.state(), sandbox.spec.template.shape());
+        let state = self.state();
+        let shape = sandbox.spec.template.shape();
         let waits = sandbox.status.phase == Phase::Pending && sandbox.status.quota_need().is_none();
         let mut agents = Vec::new();
         // What an agent lacks shows what other namespaces use. So does the place in a queue without turns.
@@ -123,7 +124,8 @@ impl Draft {
 
 fn pending(state: &State, sandbox: &Sandbox, shape: &Shape, ahead: Option<usize>) -> Diagnosis {
     let status = &sandbox.status;
-    let (name, pool) = (&sandbox.spec.name, &shape.pool);
+    let name = &sandbox.spec.name;
+    let pool = &shape.pool;
     if let Some(older) = status.held.iter().min_by_key(|held| held.generation) {
         let lost = state.is_lost(&older.agent);
         let why = if lost { ", which is lost" } else { "" };
@@ -307,7 +309,8 @@ fn stopping(state: &State, sandbox: &Sandbox) -> Diagnosis {
 }
 
 fn failed(state: &State, sandbox: &Sandbox) -> Diagnosis {
-    let (status, name) = (&sandbox.status, named(&sandbox.spec.name));
+    let status = &sandbox.status;
+    let name = named(&sandbox.spec.name);
     let reason = if status.reason.is_empty() { "reason unknown" } else { &status.reason };
     let how = if status.exit_code == Some(0) { "exited successfully" } else { "failed" };
     let mut summary = match &status.agent {
@@ -358,7 +361,8 @@ fn failed(state: &State, sandbox: &Sandbox) -> Diagnosis {
 }
 
 fn lost(state: &State, sandbox: &Sandbox) -> Diagnosis {
-    let (status, name) = (&sandbox.status, named(&sandbox.spec.name));
+    let status = &sandbox.status;
+    let name = named(&sandbox.spec.name);
     let agent = status.agent.as_ref().map_or("?", |agent| agent.as_str());
     let back = format!("bring agent {agent} back: sandboxes that still run there return to RUNNING");
     let flags = status.agent.as_ref().map_or("--fenced", |agent| state.removal_flags(agent));

@@ -71,7 +71,8 @@ impl Draft {
             }
             _ => {}
         }
-        let (spec, status) = (&*source.spec, &source.status);
+        let spec = &*source.spec;
+        let status = &source.status;
         let name = SandboxName { namespace: spec.name.namespace.clone(), name: fork.name.clone() };
         // A label that was changed after the source's creation must not give the fork another runtime class.
         let has_class_label =
@@ -96,7 +97,10 @@ impl Draft {
             queue: fork.queue,
         };
         let template = create.spec.template_mut();
-        (template.origin, template.job, template.job_needs, template.lifetime_end) = (None, None, None, None);
+        template.origin = None;
+        template.job = None;
+        template.job_needs = None;
+        template.lifetime_end = None;
         template.run_limit = None;
         template.layer = None;
         template.lost_files = None;

@@ -46,7 +46,8 @@ impl Draft {
         pool: &Label,
         context: &dyn DecisionContext,
     ) -> Option<Hold> {
-        let (state, now) = (self.state(), self.next_time());
+        let state = self.state();
+        let now = self.next_time();
         let last = context.reservations()?.holds.get(pool);
         if state.cluster_version() < WAITS_SINCE
             || last.is_some_and(|last| last.holder(state).is_some() || now < self.end_of_pause(pool, last))
@@ -68,7 +69,8 @@ impl Draft {
             })
             // The oldest goes first, but neither one namespace nor one hopeless sandbox gets every hold.
             .min_by_key(|(head, _)| {
-                let (namespace, queued) = (&head.spec.name.namespace, head.status.queued);
+                let namespace = &head.spec.name.namespace;
+                let queued = head.status.queued;
                 (last.map(|last| (last.namespace == *namespace, queued <= last.queued)), queued)
             })?;
         Some(Hold {
@@ -83,9 +85,11 @@ impl Draft {
     }
 
     fn limit_of_hold(&self, agent: &Agent, holder: &Sandbox) -> i64 {
-        let (state, end) = (self.state(), self.next_time().plus(LONG_HOLD));
+        let state = self.state();
+        let end = self.next_time().plus(LONG_HOLD);
         let leaving = state.held_by(&agent.spec.agent_id).filter_map(|(other, generation)| {
-            let (spec, status) = (&other.spec.template, &other.status);
+            let spec = &other.spec.template;
+            let status = &other.status;
             let leaves = spec.job.or(spec.build).is_some()
                 || spec.is_warm()
                 || matches!(status.phase, Phase::Stopping | Phase::Terminating)
@@ -112,7 +116,8 @@ impl Draft {
         let Some(mut all) = context.reservations().filter(|all| !all.holds.is_empty()).cloned() else {
             return;
         };
-        let (state, now) = (self.state(), self.next_time());
+        let state = self.state();
+        let now = self.next_time();
         for (pool, mut hold) in std::mem::take(&mut all.holds) {
             let Some(agent) = state.agent(&hold.agent).filter(|agent| agent.spec.pool == pool) else {
                 continue;

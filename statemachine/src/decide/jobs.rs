@@ -40,7 +40,8 @@ impl Draft {
             JobCommand::Submit { sandbox, input, retention } => {
                 check_job(input, *retention).map_err(Rejection::Invalid)?;
                 let time = input.options.as_ref().map_or(input.time_limit, |options| options.total_time);
-                let (mut create, mut input) = (one_off(sandbox, "job", time, context), Arc::clone(input));
+                let mut create = one_off(sandbox, "job", time, context);
+                let mut input = Arc::clone(input);
                 create.spec.template_mut().job = Some(());
                 if let Some(options) = &input.options {
                     let needs = match (options.memory, options.scores) {
@@ -94,7 +95,8 @@ impl Draft {
     /// Fails unless the blobs of a new job exist and fit on an agent.
     fn keep_job_blobs(&mut self, cause: &Cause, id: &SandboxId) -> Result<(), Rejection> {
         let Some(job) = self.state().job(id).cloned() else { return Ok(()) };
-        let (namespace, (each, all)) = (&job.name.namespace, MAX_JOB_BLOB_BYTES);
+        let namespace = &job.name.namespace;
+        let (each, all) = MAX_JOB_BLOB_BYTES;
         let sizes =
             || job.blobs().filter_map(|digest| Some(self.state().blob(namespace, *digest)?.size_bytes));
         if sizes().any(|size| size > each) || sizes().sum::<u64>() > all {
@@ -146,7 +148,8 @@ impl Draft {
         max_bytes: u64,
     ) -> Result<(), Rejection> {
         let state = self.state();
-        let (count, (all, own)) = (state.jobs().len() as u64, state.charged_job_bytes(namespace));
+        let count = state.jobs().len() as u64;
+        let (all, own) = state.charged_job_bytes(namespace);
         if count > max_jobs || all > max_bytes {
             return Err(Rejection::TooManyJobs);
         }
@@ -159,7 +162,8 @@ impl Draft {
     fn finish_job(&mut self, cause: &mut Cause, id: &SandboxId, result: &JobResult) -> Outcome {
         let Some(job) = self.state().job(id).cloned() else { return Outcome::Done };
         let Some(input) = job.input() else { return Outcome::Done };
-        let (mut result, limit) = (result.clone(), input.output_limit as usize);
+        let mut result = result.clone();
+        let limit = input.output_limit as usize;
         for (output, truncated) in [
             (&mut result.stdout, &mut result.stdout_truncated),
             (&mut result.stderr, &mut result.stderr_truncated),

@@ -246,7 +246,8 @@ impl Draft {
 
     /// Whether no agent has capacity now, and a queued sandbox would take the capacity that this one frees.
     fn would_lose_its_place(&self, sandbox: &Sandbox, context: &dyn DecisionContext) -> bool {
-        let (shape, state) = (sandbox.spec.template.shape(), self.state());
+        let shape = sandbox.spec.template.shape();
+        let state = self.state();
         let Some(holder) = sandbox.holder().and_then(|agent| state.agent(agent)) else { return false };
         // Try the indexed lookup first: there may be as many shapes as waiting sandboxes.
         place(state, &shape, Preference::of(context, &sandbox.spec.template), None).is_none()
@@ -285,7 +286,8 @@ impl Draft {
     ) -> Result<Outcome, Rejection> {
         check_grace(grace).map_err(Rejection::Invalid)?;
         let sandbox = self.target(target)?;
-        let (status, revision) = (&sandbox.status, self.state().revision() + 1);
+        let status = &sandbox.status;
+        let revision = self.state().revision() + 1;
         if status.phase != Phase::Terminating {
             self.terminate(cause, &sandbox, grace, "terminated by the caller");
             return Ok(self.answer_about(&sandbox, revision));

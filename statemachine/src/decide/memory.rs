@@ -22,7 +22,8 @@ impl Draft {
         memory: &SavedMemory,
         context: &mut dyn DecisionContext,
     ) {
-        let (status, generation) = (&sandbox.status, sandbox.status.generation);
+        let status = &sandbox.status;
+        let generation = sandbox.status.generation;
         let machine = sandbox.spec.template.machine_mount();
         let Some(machine) = machine
             .filter(|_| memory.is_bounded() && status.running_since.is_some() && status.held.len() == 1)

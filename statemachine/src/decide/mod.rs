@@ -363,7 +363,8 @@ impl Draft {
             RequestResult::Done => Ok(Outcome::Done),
             RequestResult::Template(name) => Ok(self.answer_template(name)),
             RequestResult::Batch(batch) => {
-                let (sandboxes, revision) = (Arc::clone(&batch.sandboxes), batch.revision);
+                let sandboxes = Arc::clone(&batch.sandboxes);
+                let revision = batch.revision;
                 Ok(Outcome::Batch { sandboxes, revision, at: self.state().revision(), duplicate: true })
             }
         }

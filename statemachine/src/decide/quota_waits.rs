@@ -174,7 +174,8 @@ impl Draft {
             usage.without(Capacity::of(need.resources), need.storage_bytes)
         };
         let in_the_way = instances.into_iter().filter_map(|(namespace, mut own)| {
-            let (quota, mut usage) = (state.quota(namespace)?, state.usage(namespace));
+            let quota = state.quota(namespace)?;
+            let mut usage = state.usage(namespace);
             let least = own.iter().copied().fold(usage, without);
             let Some((_, need)) = self.next_admitted(namespace, &least) else {
                 // New instances would take what the jobs free.

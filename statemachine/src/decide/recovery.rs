@@ -52,7 +52,9 @@ impl Draft {
     /// Frees PENDING AUTO_RECREATE sandboxes whose volumes are pinned to an agent that has been lost for their recovery
     /// timeout. They hold no generation, so no lease has to expire. Returns how many events it added, about `most`.
     pub(super) fn recover_pinned(&mut self, most: usize) -> usize {
-        let (state, now, before) = (self.state(), self.next_time(), self.len());
+        let state = self.state();
+        let now = self.next_time();
+        let before = self.len();
         let lost_agent = |sandbox: &Sandbox| {
             let timeout = i64::from(sandbox.status.recovery_timeout_seconds) * 1_000_000_000;
             let due = |agent: &&AgentId| {

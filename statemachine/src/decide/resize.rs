@@ -17,9 +17,11 @@ impl Draft {
         asked: Resources,
         context: &dyn DecisionContext,
     ) -> Result<Option<Resources>, Rejection> {
-        let (spec, status) = (&sandbox.spec.template, &sandbox.status);
+        let spec = &sandbox.spec.template;
+        let status = &sandbox.status;
         let given = |amount: u64| (amount > 0).then_some(amount);
-        let (cpu_millis, memory_bytes) = (given(asked.cpu_millis), given(asked.memory_bytes));
+        let cpu_millis = given(asked.cpu_millis);
+        let memory_bytes = given(asked.memory_bytes);
         let new = Resources {
             cpu_millis: cpu_millis.unwrap_or(spec.resources.cpu_millis),
             memory_bytes: memory_bytes.unwrap_or(spec.resources.memory_bytes),
@@ -98,7 +100,9 @@ fn obstacle_on(
     new: Resources,
     context: &dyn DecisionContext,
 ) -> Option<String> {
-    let (spec, id, free) = (&sandbox.spec.template, &agent.spec.agent_id, agent.free());
+    let spec = &sandbox.spec.template;
+    let id = &agent.spec.agent_id;
+    let free = agent.free();
     // A stop terminates a sandbox without volumes.
     let advice = if agent.spec.effective_capabilities().offers(Capabilities::KEEP_FILES, &spec.shape()) {
         "stop it with --keep-files, resize it, and start it again"

@@ -59,7 +59,8 @@ impl State {
 
     /// The labels to send to a sandbox's agent. Agents of every version read the runtime class from them.
     pub fn labels_for_agent(&self, sandbox: &Sandbox) -> Labels {
-        let (labels, class) = (&sandbox.status.labels, sandbox.spec.template.runtime_class.as_deref());
+        let labels = &sandbox.status.labels;
+        let class = sandbox.spec.template.runtime_class.as_deref();
         if !self.records_runtime_classes() || labels.get(RUNTIME_CLASS_LABEL) == class {
             return labels.clone();
         }

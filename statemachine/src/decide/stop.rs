@@ -103,7 +103,8 @@ impl Draft {
         wait: Queueing,
         context: &mut dyn DecisionContext,
     ) -> Result<Outcome, Rejection> {
-        let (state, status) = (self.state(), &sandbox.status);
+        let state = self.state();
+        let status = &sandbox.status;
         check_not_terminating(sandbox)?;
         if let Some(agent) = status.held.iter().map(|held| &held.agent).find(|agent| state.is_lost(agent)) {
             return Err(Rejection::FailedPrecondition(format!(
@@ -145,7 +146,8 @@ impl Draft {
         sandbox: &Sandbox,
         timeout: i64,
     ) -> Result<(EventKind, Option<String>), Rejection> {
-        let (status, shape) = (&sandbox.status, sandbox.spec.template.shape());
+        let status = &sandbox.status;
+        let shape = sandbox.spec.template.shape();
         self.require_suitable_agent(&shape)?;
         let need = Need { is_new: false, resources: shape.resources, storage_bytes: 0 };
         let is_counted = !status.held.is_empty() || status.is_recoverable();
@@ -180,7 +182,8 @@ impl Draft {
         wait: bool,
         context: &dyn DecisionContext,
     ) -> Result<(), Rejection> {
-        let (state, template) = (self.state(), &sandbox.spec.template);
+        let state = self.state();
+        let template = &sandbox.spec.template;
         let shape = template.shape();
         let preferred = Preference::of(context, template);
         if state.queue_length(&shape) == 0 && place(state, &shape, preferred, None).is_some() {

@@ -80,7 +80,8 @@ impl Draft {
         let (RequestId::Stream { client, sequence }, Some(namespace)) = (&key.id, &key.namespace) else {
             return Err(Rejection::invalid("sequence", "is required for a create in a stream"));
         };
-        let (stream, sequence) = (StreamKey { namespace: namespace.clone(), client: *client }, *sequence);
+        let stream = StreamKey { namespace: namespace.clone(), client: *client };
+        let sequence = *sequence;
         let known = self.current_stream(&stream, position)?;
         let acknowledged_below = known.acknowledged_below.max(position.acknowledged_below);
         if sequence < acknowledged_below {

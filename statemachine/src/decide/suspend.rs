@@ -143,7 +143,8 @@ pub(super) fn idle_reason(sandbox: &Sandbox) -> String {
 }
 
 fn require_running(sandbox: &Sandbox, verb: &str) -> Result<(), Rejection> {
-    let (name, phase) = (&sandbox.spec.name, sandbox.status.phase);
+    let name = &sandbox.spec.name;
+    let phase = sandbox.status.phase;
     let advice = match phase {
         Phase::Running => return Ok(()),
         Phase::Pending | Phase::Allocated => "wait until it is running",

@@ -35,7 +35,8 @@ impl Draft {
     fn follow_holder(&mut self, cause: &mut Cause, sandbox: &Sandbox, id: &VolumeId) {
         let ours = |volume: &&Volume| volume.holder.as_ref().is_none_or(|holder| *holder == sandbox.id);
         let Some(volume) = self.state.volume(id).filter(ours) else { return };
-        let (attached, kind) = (volume.attached, volume.name.kind);
+        let attached = volume.attached;
+        let kind = volume.name.kind;
         let now = self.state.sandbox(&sandbox.id);
         let gone = now.is_none();
         let writer = now.and_then(|now| now.status.held.iter().min_by_key(|held| held.generation)).cloned();
@@ -107,7 +108,8 @@ impl Draft {
     /// Makes the next generation of a sandbox boot, if it has saved memory. An event about the sandbox must follow.
     pub(crate) fn discard_memory(&mut self, cause: &Cause, sandbox: &Sandbox, reason: &str) {
         if let Some(volume) = self.state.machine_volume(sandbox).filter(|volume| volume.memory.is_some()) {
-            let (id, event) = (volume.id, VolumeEvent::MemoryDiscarded);
+            let id = volume.id;
+            let event = VolumeEvent::MemoryDiscarded;
             self.push_volume(&mut cause.consequence(), &id, Some(sandbox), None, event, reason);
         }
     }

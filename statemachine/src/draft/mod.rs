@@ -76,7 +76,8 @@ impl Cause {
             .request
             .as_mut()
             .map(|request| RequestRef { id: request.id.clone(), memory: request.memory.take() });
-        let (actor, reason) = (self.actor.clone(), bounded(reason, MAX_REASON_BYTES));
+        let actor = self.actor.clone();
+        let reason = bounded(reason, MAX_REASON_BYTES);
         Event { header: Header { actor, reason, cause: None, request, subject, previous }, kind }
     }
 }
@@ -131,7 +132,9 @@ impl Draft {
 
     /// Runs `work`, and rolls the draft back if it fails.
     pub(crate) fn attempt<T, E>(&mut self, work: impl FnOnce(&mut Self) -> Result<T, E>) -> Result<T, E> {
-        let (state, events, bytes) = (self.state.clone(), self.events.len(), self.body.len());
+        let state = self.state.clone();
+        let events = self.events.len();
+        let bytes = self.body.len();
         work(self).inspect_err(|_| {
             self.state = state;
             self.events.truncate(events);
@@ -149,7 +152,8 @@ impl Draft {
     ) -> Result<T, E> {
         let before = (self.state.revision, self.state.last_time, self.state.meters.clone());
         let timeline = self.state.timeline.clone();
-        let (events, bytes) = (self.events.len(), self.body.len());
+        let events = self.events.len();
+        let bytes = self.body.len();
         work(self).inspect_err(|_| {
             for event in self.events.drain(events..).rev() {
                 match (event.kind, event.header.subject.sandbox) {
@@ -173,7 +177,8 @@ impl Draft {
 
     /// Computes the shortage of a shape that fits nowhere.
     pub(crate) fn find_shortage(&mut self, shape: &Shape, constraints: Constraints<'_>) -> Shortage {
-        let (now, shortage) = (self.state.revision(), shortage_under(&self.state, shape, constraints));
+        let now = self.state.revision();
+        let shortage = shortage_under(&self.state, shape, constraints);
         if self.no_room.at != now {
             self.no_room = NoRoom { at: now, shapes: BTreeMap::new() };
         }
@@ -267,7 +272,8 @@ impl Draft {
 
     /// Adds events, and applies them to the working copy.
     pub(crate) fn push_all(&mut self, events: impl IntoIterator<Item = Event>) {
-        let (first, time) = (self.events.len(), self.next_time());
+        let first = self.events.len();
+        let time = self.next_time();
         self.events.extend(events);
         self.state.apply_events(&self.events[first..], time);
         for event in &self.events[first..] {

@@ -227,7 +227,8 @@ impl Checker {
     }
 
     fn recovery_timeout(&mut self, seconds: u32) {
-        let (least, most) = (MIN_RECOVERY_TIMEOUT_SECONDS, MAX_RECOVERY_TIMEOUT_SECONDS);
+        let least = MIN_RECOVERY_TIMEOUT_SECONDS;
+        let most = MAX_RECOVERY_TIMEOUT_SECONDS;
         let description = || format!("must be {least} to {most} seconds, is {seconds}");
         if !(least..=most).contains(&seconds) {
             self.0.push(Violation::new("recovery_timeout_seconds", description()));
@@ -329,10 +330,12 @@ impl Checker {
     }
 
     fn egress(&mut self, options: &SandboxOptions) {
-        let (rules, egress) = (options.egress_rules(), options.egress_options());
+        let rules = options.egress_rules();
+        let egress = options.egress_options();
         self.destinations("egress.allow", rules.allow.as_deref().unwrap_or_default());
         self.destinations("options.egress_deny", &rules.deny);
-        let (field, most) = ("options.egress_headers", MAX_EGRESS_HEADERS as u64);
+        let field = "options.egress_headers";
+        let most = MAX_EGRESS_HEADERS as u64;
         self.at_most(field, "headers", egress.headers.len() as u64, most);
         self.at_most(field, "references to secrets", egress.secrets().count() as u64, most);
         self.at_most("egress", "bytes in all rules", options.egress_bytes() as u64, MAX_EGRESS_BYTES as u64);
@@ -379,7 +382,8 @@ impl Checker {
 
     /// Rejects what CRIU cannot save.
     fn save_memory(&mut self, create: &CreateSandbox) {
-        let (spec, options) = (&create.spec.template, create.spec.template.options());
+        let spec = &create.spec.template;
+        let options = create.spec.template.options();
         if options.save_memory.is_none() {
             return;
         }

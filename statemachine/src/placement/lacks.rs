@@ -61,7 +61,8 @@ pub(crate) fn lacks(
     if volumes::erases_files(state, agent, shape) {
         lacks.push("it would erase the sandbox's files, so it needs an upgrade".to_owned());
     }
-    let (free, wanted) = (agent.free(), agent.spec.taken_by(shape.resources));
+    let free = agent.free();
+    let wanted = agent.spec.taken_by(shape.resources);
     if free.slots == 0 {
         lacks.push(format!("all {} of its slots are in use", agent.spec.capacity.slots));
     }
@@ -70,7 +71,8 @@ pub(crate) fn lacks(
     }
     if free.memory_bytes < wanted.memory_bytes {
         let mebibytes = |bytes: u64| bytes >> 20;
-        let (wanted, free) = (wanted.memory_bytes.div_ceil(1 << 20), mebibytes(free.memory_bytes));
+        let wanted = wanted.memory_bytes.div_ceil(1 << 20);
+        let free = mebibytes(free.memory_bytes);
         lacks.push(format!("insufficient memory ({wanted} MiB requested, {free} MiB free)"));
     }
     if let Some(volume) = volumes::pinned_elsewhere(state, agent, shape) {
@@ -80,7 +82,8 @@ pub(crate) fn lacks(
         lacks.push("the sandbox's files are on another agent, and not in the volume store yet".to_owned());
     }
     if agent.spec.disk_bytes.is_some() && !volumes::have_space(state, agent, shape, (0, 0)) {
-        let (wanted, free) = (volumes::missing(state, agent, shape).0, state.disk_of(agent).free);
+        let wanted = volumes::missing(state, agent, shape).0;
+        let free = state.disk_of(agent).free;
         lacks.push(if free < wanted {
             format!("insufficient disk capacity ({} MiB requested, {} MiB free)", wanted >> 20, free >> 20)
         } else {

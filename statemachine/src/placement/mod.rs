@@ -240,7 +240,8 @@ pub(crate) fn any_fits_after(
 }
 
 fn has_room(agent: &Agent, shape: &Shape) -> Result<(), Misfit> {
-    let (free, all) = (agent.free(), agent.spec.capacity);
+    let free = agent.free();
+    let all = agent.spec.capacity;
     let Resources { cpu_millis, memory_bytes } = agent.spec.taken_by(shape.resources);
     if let Some(missing) = agent.spec.effective_capabilities().missing(shape) {
         Err(if missing == Missing::Volumes { Misfit::NoVolumes } else { Misfit::Runtime })

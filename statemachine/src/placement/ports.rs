@@ -31,7 +31,8 @@ pub(crate) fn network_on(agent: &Agent, shape: &Shape) -> Option<NetworkMode> {
 
 /// Like [`network_on`], if the agent also has the ports.
 pub(crate) fn connectable(agent: &Agent, shape: &Shape) -> Result<NetworkMode, Obstacle> {
-    let (wanted, mode) = (&shape.network, network_on(agent, shape).ok_or(Obstacle::Mode)?);
+    let wanted = &shape.network;
+    let mode = network_on(agent, shape).ok_or(Obstacle::Mode)?;
     let (possible, free) = match mode {
         NetworkMode::None => (shape.ports.is_empty(), true),
         NetworkMode::Host => {
@@ -52,7 +53,8 @@ pub(crate) fn connectable(agent: &Agent, shape: &Shape) -> Result<NetworkMode, O
 
 /// Whether the agent's range has a free port for each sandbox port without a fixed host port.
 fn has_free_ports(agent: &Agent, shape: &Shape) -> bool {
-    let (range, fixed) = (agent.spec.port_range, &shape.network.host_ports);
+    let range = agent.spec.port_range;
+    let fixed = &shape.network.host_ports;
     let wanted = shape.ports.len() - fixed.len();
     // Count the free ports only if there may be too few.
     if wanted == 0 || agent.ports.len() + shape.ports.len() <= range.len() {

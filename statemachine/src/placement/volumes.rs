@@ -51,7 +51,8 @@ pub(super) fn missing(state: &State, agent: &Agent, shape: &Shape) -> (u64, usiz
 
 /// Whether the shape's volumes fit on the agent, beside so many `reserved` bytes and volumes.
 pub(super) fn have_space(state: &State, agent: &Agent, shape: &Shape, reserved: (u64, usize)) -> bool {
-    let ((bytes, count), disk) = (missing(state, agent, shape), state.disk_of(agent));
+    let (bytes, count) = missing(state, agent, shape);
+    let disk = state.disk_of(agent);
     count == 0 || (bytes + reserved.0 <= disk.free && disk.volumes + count + reserved.1 <= MAX_PINNED_VOLUMES)
 }
 

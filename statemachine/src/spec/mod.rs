@@ -58,7 +58,8 @@ pub struct SandboxSpec {
 impl SandboxSpec {
     /// A FAST sandbox with nothing else set.
     pub fn new(name: SandboxName, template: SharedSpec, request_id: RequestId) -> Self {
-        let (template, lifecycle) = (template.into(), Lifecycle::default());
+        let template = template.into();
+        let lifecycle = Lifecycle::default();
         Self { name, template, mode: Mode::Fast, request_id, lifecycle, read_only_root: false }
     }
 

@@ -58,7 +58,8 @@ pub struct InstanceSpec {
 impl InstanceSpec {
     /// The spec of a sandbox with this name.
     pub fn named(&self, name: SandboxName, request_id: RequestId) -> SandboxSpec {
-        let (template, lifecycle) = (Arc::clone(&self.template), self.lifecycle.clone());
+        let template = Arc::clone(&self.template);
+        let lifecycle = self.lifecycle.clone();
         SandboxSpec {
             name,
             template,

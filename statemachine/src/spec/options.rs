@@ -297,7 +297,8 @@ impl SandboxOptions {
     }
 
     pub(crate) fn needs(&self) -> Option<OptionNeeds> {
-        let (egress, idle) = (self.controls_egress(), self.idle.map(|idle| idle.action));
+        let egress = self.controls_egress();
+        let idle = self.idle.map(|idle| idle.action);
         let egress_names = self.egress_options.as_ref().map(drop);
         let freeze = self.on_expiry.filter(|policy| policy.action == IdleAction::Suspend).map(drop);
         let Self { always_pull, builder, nesting, show_limits, save_memory, .. } = *self;

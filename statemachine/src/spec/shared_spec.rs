@@ -274,7 +274,8 @@ impl SharedSpec {
 
     /// The spec after a change of its egress rules. `network` becomes its mode if it names none.
     pub(crate) fn with_egress(&self, change: &EgressChange, network: NetworkMode) -> Self {
-        let (mut spec, mut options) = (self.clone(), self.options().clone());
+        let mut spec = self.clone();
+        let mut options = self.options().clone();
         options.change_egress(change);
         if options.controls_egress() {
             spec.network.mode.get_or_insert(network);
@@ -286,7 +287,8 @@ impl SharedSpec {
     /// The spec in a namespace with an egress policy, which placement must be able to enforce. `network` becomes its mode
     /// if it names none.
     pub(crate) fn governed(&self, network: NetworkMode) -> Self {
-        let (mut spec, mut options) = (self.clone(), self.options().clone());
+        let mut spec = self.clone();
+        let mut options = self.options().clone();
         if *spec.network.mode.get_or_insert(network) != NetworkMode::None {
             options.edit_egress(|egress| egress.governed = true);
         }

@@ -296,7 +296,8 @@ impl State {
 
     /// Removes a quota with its rules. None: the default quota.
     pub(crate) fn remove_quota(&mut self, namespace: Option<&Label>) {
-        let (table, of) = (&mut self.access, namespace.cloned());
+        let table = &mut self.access;
+        let of = namespace.cloned();
         let limits = match namespace {
             Some(name) => table.quotas.remove(name).map(|old| AccessRecord::Quota(name.clone(), old)),
             None => table.default_quota.take().map(AccessRecord::DefaultQuota),

@@ -93,7 +93,8 @@ impl Agent {
     /// Its load in 65,536ths: the highest utilization among slots, CPU and memory. Ranking by slots alone would put
     /// agents with a few large sandboxes first, and every create would check them in vain.
     pub(crate) fn load(&self) -> u32 {
-        let (taken, all) = (self.allocated, self.spec.capacity);
+        let taken = self.allocated;
+        let all = self.spec.capacity;
         let share = |taken: u64, all: u64| (taken << 16) / all.max(1);
         let memory = share(taken.memory_bytes >> 20, all.memory_bytes >> 20);
         let most = share(taken.slots, all.slots).max(share(taken.cpu_millis, all.cpu_millis)).max(memory);

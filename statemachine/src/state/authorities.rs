@@ -45,7 +45,8 @@ impl State {
 
     /// Keeps the current authority for the sandboxes that may have booted with it, and outdates warm instances.
     pub(crate) fn retire_authority(&mut self) {
-        let (before, revision) = (self.clone(), self.revision);
+        let before = self.clone();
+        let revision = self.revision;
         let intercepts = |spec: &SharedSpec| spec.options().egress_options().intercept;
         for sandbox in before.sandboxes().filter(|sandbox| intercepts(&sandbox.spec.template)) {
             let has_memory = !sandbox.status.held.is_empty() || before.saved_memory(sandbox).is_some();

@@ -310,8 +310,9 @@ impl State {
 
     /// Inserts a record, and returns the one that it replaces.
     pub(crate) fn put_catalog_record(&mut self, record: CatalogRecord) -> Option<CatalogRecord> {
-        let (namespace, key, memory) =
-            (record.namespace.clone(), record.item.key(), record.item.memory_bytes());
+        let namespace = record.namespace.clone();
+        let key = record.item.key();
+        let memory = record.item.memory_bytes();
         let old = self.take_catalog_record(&namespace, &key);
         self.sum.add(|| record.digest());
         self.uses.count_record(&record, 1);

@@ -114,8 +114,8 @@ impl State {
     /// Identifies everything that an agent enforces for a sandbox of this spec. It is 0 if that is nothing, and never 1.
     /// It does not depend on the values of secrets.
     pub fn egress_digest(&self, namespace: &Label, spec: &SharedSpec) -> u64 {
-        let (options, policy) =
-            (spec.options(), self.egress_policy(namespace).filter(|rules| !rules.is_open()));
+        let options = spec.options();
+        let policy = self.egress_policy(namespace).filter(|rules| !rules.is_open());
         let egress = options.egress_options();
         if policy.is_none() && !has_own_rules(spec) {
             return 0;

@@ -116,7 +116,8 @@ impl<T: Clone> Branch<T> {
     fn rebalance(&mut self, mut at: usize, has_shrunk: bool) {
         if has_shrunk && self.children[at].is_small() {
             at = at.saturating_sub(1);
-            let (mut bounds, right) = (self.bounds.to_vec(), self.children.remove(at + 1));
+            let mut bounds = self.bounds.to_vec();
+            let right = self.children.remove(at + 1);
             self.children[at] = self.children[at].joined(bounds.remove(at), &right);
             self.bounds = bounds.into();
         }
@@ -292,7 +293,8 @@ mod tests {
     fn it_matches_a_sorted_map_and_stays_balanced_for_any_order_of_keys() {
         // Ascending, descending and scattered keys.
         for step in [1, u32::MAX, 0x9e37_79b9] {
-            let (mut tree, mut model) = (ExpiryTree::<usize>::default(), BTreeMap::new());
+            let mut tree = ExpiryTree::<usize>::default();
+            let mut model = BTreeMap::new();
             for number in 0..6_000_u32 {
                 let key = (number % 5_000).wrapping_mul(step).to_be_bytes();
                 let length = if number % 97 == 0 { 3 * LEAF_BYTES } else { number as usize % 200 };

@@ -345,7 +345,8 @@ impl State {
         let id = &held.agent;
         let ports = held.connection.ports.iter().map(|published| published.host_port);
         let agent = self.agents.get_mut(id).expect("an agent stays in the state while it holds allocations");
-        let (before, amount) = (ready_load(agent), agent.allocation_of(spec.template.resources));
+        let before = ready_load(agent);
+        let amount = agent.allocation_of(spec.template.resources);
         let was_vacant = agent.is_vacant();
         if taken {
             agent.allocated = agent.allocated.plus(amount);

@@ -65,7 +65,8 @@ mod tests {
             assert_eq!(*value, number);
             value
         };
-        let (often, once) = (interned(0), interned(1));
+        let often = interned(0);
+        let once = interned(1);
         for other in 2..=RECENT {
             assert!(Arc::ptr_eq(&interned(0), &often));
             assert_eq!(Arc::strong_count(&once), 2);

@@ -271,7 +271,8 @@ impl State {
     }
 
     fn count_job(&mut self, job: &Job, change: i64) {
-        let (namespace, bytes) = (&job.name.namespace, change * job.bytes().cast_signed());
+        let namespace = &job.name.namespace;
+        let bytes = change * job.bytes().cast_signed();
         self.jobs.bytes = self.jobs.bytes.wrapping_add_signed(bytes);
         self.jobs.namespace_bytes.add(namespace, bytes);
         for group in job.groups() {

@@ -187,7 +187,8 @@ impl State {
 
     /// Records that a sandbox holds another number of allocations from the current event on.
     pub(super) fn meter_allocations(&mut self, spec: &SandboxSpec, before: usize, after: usize) {
-        let (change, resources) = ((after as u64).wrapping_sub(before as u64), spec.template.resources);
+        let change = (after as u64).wrapping_sub(before as u64);
+        let resources = spec.template.resources;
         let amounts = [1, resources.cpu_millis, resources.memory_bytes, 0];
         self.meter(&spec.name.namespace, amounts.map(|amount| amount.wrapping_mul(change)));
     }
@@ -225,7 +226,8 @@ impl State {
         if previous_event >= floor(now, USAGE_DAY) {
             return;
         }
-        let (Meters { lines, turns }, first) = (self.meters.clone(), days_before(now, USAGE_DAYS));
+        let Meters { lines, turns } = self.meters.clone();
+        let first = days_before(now, USAGE_DAYS);
         for (namespace, lines) in &lines {
             let mut following = lines.keys().skip(1);
             for (hour, line) in lines.range(..days_before(now, USAGE_HOURLY_DAYS)) {

@@ -22,8 +22,8 @@ impl State {
     pub fn pool_demands(&self) -> impl Iterator<Item = (&Label, PoolDemand)> {
         let without_agents = self.waiting_demand.keys().filter(|name| !self.pools.contains_key(*name));
         self.pools.keys().chain(without_agents).map(|name| {
-            let (pool, waiting) =
-                (self.pool(name), self.waiting_demand.get(name).copied().unwrap_or_default());
+            let pool = self.pool(name);
+            let waiting = self.waiting_demand.get(name).copied().unwrap_or_default();
             (name, PoolDemand { waiting, agents: pool.agents, empty_agents: pool.empty })
         })
     }

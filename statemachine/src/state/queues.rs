@@ -148,14 +148,16 @@ impl State {
             layer: None,
             ..shape.clone()
         };
-        let (shape, namespace) = (needs(&sandbox.spec.template.shape()), &sandbox.spec.name.namespace);
+        let shape = needs(&sandbox.spec.template.shape());
+        let namespace = &sandbox.spec.name.namespace;
         let alike = self.queues_of(&shape.pool).filter(|(other, _)| needs(other) == shape);
         let all = OrdMap::unions_with(alike.map(|(_, queue)| queue.by_namespace.clone()), Waiting::union);
         let older = |waiting: &Waiting| waiting.range(..(sandbox.status.queued, sandbox.id.clone())).count();
         let Some(own) = all.get(namespace).filter(|_| self.cluster_version() >= TEAMS_SINCE) else {
             return all.values().map(older).sum();
         };
-        let (rounds, head) = (older(own), self.head_of(&shape.pool, (namespace, own)));
+        let rounds = older(own);
+        let head = self.head_of(&shape.pool, (namespace, own));
         let turns = |other| rounds + usize::from(self.head_of(&shape.pool, other) < head);
         all.iter().map(|other| other.1.len().min(turns(other))).sum()
     }

@@ -88,7 +88,8 @@ impl Scope {
             self.open.insert(key.id.clone(), Arc::new(record));
             return size;
         };
-        let (id, value) = (pack_id(&key.id), pack(key.namespace.as_ref(), &record));
+        let id = pack_id(&key.id);
+        let value = pack(key.namespace.as_ref(), &record);
         let item = Item { key: &id, expires, value: &value };
         self.finished.set(&id, Some(item));
         Size::finished(&record.result, item)

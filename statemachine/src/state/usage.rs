@@ -67,7 +67,8 @@ impl State {
         if before == after && waiting == 0 && kept_bytes == 0 {
             return;
         }
-        let (namespace, resources) = (&spec.name.namespace, spec.template.resources);
+        let namespace = &spec.name.namespace;
+        let resources = spec.template.resources;
         // `entry` searches several times.
         let usage = match self.usage.get_mut(namespace) {
             Some(usage) => usage,

@@ -167,7 +167,8 @@ impl State {
     /// How many pinned volumes are detached or on a lost agent, and since when the store may lack writes of one of them.
     /// Without a store, none counts.
     pub fn unsaved_volumes(&self) -> (usize, Option<Timestamp>) {
-        let (mut count, mut oldest) = (0, None);
+        let mut count = 0;
+        let mut oldest = None;
         for (agent, pinned) in self.volumes.pinned.iter().filter(|_| self.volume_store().is_some()) {
             for volumes in
                 self.is_lost(agent).then_some(&pinned.attached).into_iter().chain([&pinned.detached])
@@ -364,7 +365,8 @@ impl State {
         self.take_volume_snapshot(&snapshot.id);
         self.sum.add(|| snapshot.digest());
         self.meter_storage(&snapshot.name.namespace, snapshot.charged_bytes());
-        let (table, id) = (&mut self.volumes, snapshot.id);
+        let table = &mut self.volumes;
+        let id = snapshot.id;
         table.snapshot_names.insert(snapshot.name.clone(), id);
         table.snapshot_checkpoints.extend(index_entry(snapshot.checkpoint.as_ref(), id));
         table.damaged.extend(snapshot.damage.as_ref().map(|_| id));

@@ -147,7 +147,8 @@ impl State {
 
     /// The status of a template's pool at `now`.
     pub fn pool_status(&self, template: &NamedTemplate, now: Timestamp) -> PoolStatus {
-        let (target, (ready, starting)) = (template.target(now), self.pool_size(template));
+        let target = template.target(now);
+        let (ready, starting) = self.pool_size(template);
         let backoff = template.backoff.as_ref();
         let memory_snapshot = match self.golden_instance(template) {
             Some(golden) if self.is_saved_in_store(golden) => Some(MemorySnapshot::Ready),

@@ -39,7 +39,8 @@ pub(crate) fn check_size(bytes: u64) -> Result<u64, String> {
     if (MIN_VOLUME_BYTES..=MAX_VOLUME_BYTES).contains(&bytes) {
         return Ok(bytes.next_multiple_of(MIB));
     }
-    let (least, most) = (format_size(MIN_VOLUME_BYTES), format_size(MAX_VOLUME_BYTES));
+    let least = format_size(MIN_VOLUME_BYTES);
+    let most = format_size(MAX_VOLUME_BYTES);
     Err(format!("must be between {least} and {most}, is {}", format_size(bytes)))
 }
 

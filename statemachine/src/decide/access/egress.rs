@@ -47,7 +47,8 @@ impl Draft {
         let NewSecret { namespace, name, sealed, labels, replaces_labels, must_be_new, expected_id } =
             new.clone();
         check_secret_labels(&labels).map_err(Rejection::Invalid)?;
-        let (old, now) = (self.state().secret(&namespace, &name), self.next_time());
+        let old = self.state().secret(&namespace, &name);
+        let now = self.next_time();
         if expected_id.is_some() && expected_id != old.map(|old| old.id) {
             return Err(Rejection::SecretNotFound { namespace, name });
         }
@@ -68,7 +69,8 @@ impl Draft {
     }
 
     fn check_room_for_secret(&self, namespace: &Label) -> Result<(), Rejection> {
-        let (own, total) = (self.state().secrets_in(namespace).count(), self.state().secret_count());
+        let own = self.state().secrets_in(namespace).count();
+        let total = self.state().secret_count();
         if own >= MAX_SECRETS_OF_NAMESPACE {
             return Err(Rejection::FailedPrecondition(format!(
                 "namespace {namespace} has reached its limit of {MAX_SECRETS_OF_NAMESPACE} secrets; delete some"

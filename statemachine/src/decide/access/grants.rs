@@ -19,7 +19,8 @@ impl Draft {
     /// Rejects what the caller has no grant for, and records the isolation that later placements must keep.
     pub(in crate::decide) fn confine(&self, spec: &mut SandboxSpec) -> Result<(), Rejection> {
         let Some(principal) = &self.principal else { return Ok(()) };
-        let (template, isolation) = (&spec.template, principal.grants.isolation());
+        let template = &spec.template;
+        let isolation = principal.grants.isolation();
         let missing = if !template.network.host_ports.is_empty() && !principal.grants.host_ports {
             Some(("a fixed host port", "host-ports", "let the cluster choose the port"))
         } else if template.network.mode == Some(NetworkMode::Host)

@@ -35,7 +35,8 @@ impl Draft {
             self.check_governable(namespace)?;
         }
         let reason = format!("namespace {namespace}: {}", describe(rules));
-        let (namespace, rules) = (namespace.clone(), Arc::new(rules.clone()));
+        let namespace = namespace.clone();
+        let rules = Arc::new(rules.clone());
         Ok(Some((EgressEvent::PolicySet { namespace, rules, governs_existing }, reason)))
     }
 

@@ -30,7 +30,8 @@ impl Draft {
         change: Option<&(QuotaChange, RulesChange)>,
     ) -> Result<Outcome, Rejection> {
         let state = self.state();
-        let (before, inherited) = (state.own_quota(namespace), namespace.and(state.own_quota(None)));
+        let before = state.own_quota(namespace);
+        let inherited = namespace.and(state.own_quota(None));
         // A first quota copies the default, so that raising one limit does not lift all the others.
         let (limits, rules) = before.clone().or_else(|| inherited.clone()).unwrap_or_default();
         let quota = change.map(|change| (limits.changed(change.0), rules.changed(&change.1)));

@@ -27,8 +27,8 @@ impl Draft {
         mut create: Cow<'a, CreateSandbox>,
     ) -> Cow<'a, CreateSandbox> {
         let Some(rules) = self.state().sandbox_rules(namespace) else { return create };
-        let (defaults, CreateSandbox { spec, volumes, labels, .. }) =
-            (rules.effective_defaults(), create.to_mut());
+        let defaults = rules.effective_defaults();
+        let CreateSandbox { spec, volumes, labels, .. } = create.to_mut();
         if let Some(size) = defaults.disk_bytes.filter(|_| can_have_disk(spec)) {
             let disk = volumes
                 .get_or_insert_default()
@@ -56,7 +56,8 @@ impl Draft {
         spec: &mut SandboxSpec,
         expiry: Option<Expiry>,
     ) -> Result<Option<Timestamp>, Rejection> {
-        let (namespace, now) = (&spec.name.namespace, self.next_time());
+        let namespace = &spec.name.namespace;
+        let now = self.next_time();
         let asked = expiry.map(|expiry| expiry.time(now, self.state().timeline())).transpose()?;
         let Some(rules) = self.state().sandbox_rules(namespace) else { return Ok(asked) };
         check_class(rules, spec)?;
@@ -147,8 +148,8 @@ impl Draft {
         {
             let Some((value, max)) = value.zip(ceiling.value) else { continue };
             if value == 0 || value > max {
-                let (max, value) =
-                    (format(max), if value == 0 { "no limit".to_owned() } else { format(value) });
+                let max = format(max);
+                let value = if value == 0 { "no limit".to_owned() } else { format(value) };
                 let why = format!(
                     "its maximum {name} for a sandbox is {max}, and this one would have {value}; ask for less, or ask an \
                      operator to raise the maximum"

@@ -57,7 +57,8 @@ impl Draft {
     /// Whether a sandbox that has waited for its quota may join a queue for capacity. Its creator is no longer known, so the
     /// share of a user applies.
     pub(in crate::decide) fn has_queue_for(&self, spec: &SandboxSpec) -> bool {
-        let (state, shared) = (self.state(), MAX_WAITING_SHAPES - MAX_WAITING_SHAPES / 8);
+        let state = self.state();
+        let shared = MAX_WAITING_SHAPES - MAX_WAITING_SHAPES / 8;
         state.queue_count() < shared / 2
             || state.queued_alike(&spec.template.shape()) > 0
             || state.queue_count() + state.queues_with(&spec.name.namespace) < shared
@@ -67,7 +68,8 @@ impl Draft {
     pub(in crate::decide) fn check_queue(&self, shape: &Shape) -> Result<(), Rejection> {
         let state = self.state();
         let is_new_shape = state.queued_alike(shape) == 0;
-        let (waiting, shapes) = (state.count_in(Phase::Pending) + 1, state.queue_count() as u64 + 1);
+        let waiting = state.count_in(Phase::Pending) + 1;
+        let shapes = state.queue_count() as u64 + 1;
         if waiting > MAX_WAITING as u64 || (is_new_shape && shapes > MAX_WAITING_SHAPES as u64) {
             return Err(Rejection::QueueFull);
         }

@@ -48,7 +48,8 @@ impl Draft {
         certificate_expires: Option<Timestamp>,
         is_signed: bool,
     ) -> Result<(), Rejection> {
-        let (state, now) = (self.state(), self.next_time());
+        let state = self.state();
+        let now = self.next_time();
         let caller = self.principal.as_deref();
         // Only admins create credentials that outlast their own.
         let (origin, expires) = match caller.filter(|caller| caller.role != Role::Admin) {
@@ -169,7 +170,8 @@ impl Draft {
 
     /// Checks the limits for one more key, and deletes some expired keys.
     fn make_room_for_ssh_key(&mut self, namespace: &Label) -> Result<(), Rejection> {
-        let (table, now) = (self.state().ssh(), self.next_time());
+        let table = self.state().ssh();
+        let now = self.next_time();
         if table.keys(Some(namespace), None).filter(|key| key.is_live(now)).count()
             >= MAX_SSH_KEYS_PER_NAMESPACE
         {
@@ -215,7 +217,8 @@ impl Draft {
             Some(_) => return Ok(()),
             None => {}
         }
-        let (state, id) = (self.state(), public.id());
+        let state = self.state();
+        let id = public.id();
         let namespace = id.namespace();
         let has_quota = state.own_quota(Some(&namespace)).is_some();
         match state.ssh().signup(id) {
@@ -243,7 +246,9 @@ impl Draft {
         }
         // Anybody may run programs on the agents of an open cluster.
         let grants = Grants { process: !self.state().is_secured(), ..Grants::default() };
-        let (public, origin, created) = (public.clone(), SshKeyOrigin::SignUp, self.next_time());
+        let public = public.clone();
+        let origin = SshKeyOrigin::SignUp;
+        let created = self.next_time();
         let key = SshKey {
             public,
             namespace,
@@ -260,7 +265,8 @@ impl Draft {
 
     /// At the limit, forgets a signup whose key was removed and whose namespace is empty.
     fn make_room_for_signup(&mut self) -> Result<(), Rejection> {
-        let (state, table) = (self.state(), self.state().ssh());
+        let state = self.state();
+        let table = self.state().ssh();
         if table.signups().len() < MAX_SSH_SIGNUPS {
             return Ok(());
         }
@@ -270,7 +276,8 @@ impl Draft {
                 "the limit of {MAX_SSH_SIGNUPS} SSH signups is reached; ask an admin to remove unused keys and their boxes"
             ))
         })?;
-        let (namespace, cause) = (id.namespace(), &mut Cause::leader());
+        let namespace = id.namespace();
+        let cause = &mut Cause::leader();
         let reason = format!("namespace {namespace} is empty, and is no longer reserved for key {id}");
         self.push_ssh(cause, SshEvent::SignUpForgotten(id), reason);
         self.change_quota(cause, Some(&namespace), None).map(drop)

@@ -32,7 +32,8 @@ impl Draft {
         ttl: Option<i64>,
     ) -> Result<Outcome, Rejection> {
         check_token(spec, ttl)?;
-        let (state, now) = (self.state(), self.next_time());
+        let state = self.state();
+        let now = self.next_time();
         // Anybody can be an admin of an open cluster, and a certificate outlasts `cluster secure`.
         let has_certificate = self
             .principal
@@ -88,7 +89,8 @@ impl Draft {
         overlap: i64,
         ttl: Option<i64>,
     ) -> Result<Outcome, Rejection> {
-        let (state, now) = (self.state(), self.next_time());
+        let state = self.state();
+        let now = self.next_time();
         let token = state.token(name).ok_or_else(|| Rejection::TokenNotFound(name.clone()))?;
         if token.spec.hash == hash && token.rotation.is_some() {
             return Ok(Outcome::Token(Box::new(token.clone())));
@@ -106,7 +108,8 @@ impl Draft {
         if state.token_with_hash(&hash).is_some() {
             return Err(Rejection::invalid("entropy", "was already used for another secret"));
         }
-        let (end, expires) = (now.plus(overlap), ttl.map(|ttl| now.plus(ttl)).or(token.expires));
+        let end = now.plus(overlap);
+        let expires = ttl.map(|ttl| now.plus(ttl)).or(token.expires);
         let earlier = token.secrets().take(if overlap > 0 { EARLIER_SECRETS } else { 0 });
         let earlier = earlier.map(|(hash, until)| (hash, until.min(end))).collect();
         let rotation = Box::new(Rotation { time: now, first: *token.first_hash(), earlier });
@@ -132,7 +135,8 @@ impl Draft {
         };
         let token = self.state().authenticate(proof, self.next_time())?;
         if token.signing_key.as_deref() == replaces {
-            let (name, reason) = (token.spec.name.clone(), format!("token {}", token.spec.name));
+            let name = token.spec.name.clone();
+            let reason = format!("token {}", token.spec.name);
             self.push_access(cause, AccessEvent::SigningKeySet { name, sealed: sealed.to_owned() }, reason);
         }
         Ok(Outcome::Done)
@@ -152,7 +156,8 @@ impl Draft {
         key: Digest,
         is_member: bool,
     ) -> Result<Outcome, Rejection> {
-        let (state, now) = (self.state(), self.next_time());
+        let state = self.state();
+        let now = self.next_time();
         let no_token = || Rejection::Unauthenticated("joining needs a join token".to_owned());
         let Some(Credential::Token(proof)) = self.principal.as_ref().map(|caller| &caller.credential) else {
             return Err(no_token());
@@ -162,7 +167,8 @@ impl Draft {
         if id.is_empty() || id.len() > MAX_IDENTITY_BYTES {
             return Err(Rejection::invalid("id", format!("must have 1 to {MAX_IDENTITY_BYTES} bytes")));
         }
-        let (name, identity) = (token.spec.name.clone(), format!("{kind}/{id}"));
+        let name = token.spec.name.clone();
+        let identity = format!("{kind}/{id}");
         let enrolled = state.enrolment_time(&identity, now);
         if state.is_revoked_since(&identity, token.created) {
             return Err(Rejection::PermissionDenied(format!(
@@ -209,7 +215,8 @@ fn check_token(spec: &TokenSpec, ttl: Option<i64>) -> Result<(), Rejection> {
     let mut require = |holds: bool, field: &str, rule: &str| {
         violations.extend((!holds).then(|| Violation::new(field, rule)));
     };
-    let (role, has_namespace) = (spec.role, spec.namespace.is_some());
+    let role = spec.role;
+    let has_namespace = spec.namespace.is_some();
     require(has_namespace || role != Role::User, "namespace", "is required for the role user");
     let may_have_namespace = matches!(role, Role::User | Role::Viewer);
     require(

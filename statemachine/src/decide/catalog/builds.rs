@@ -58,7 +58,8 @@ impl Draft {
             self.check_template_share(namespace, &templates, spec)?;
             *spec = Arc::unwrap_or_clone(self.checked_spec(&create.spec.name, spec.clone(), context)?);
         }
-        let (created, progress) = (self.next_time(), BuildProgress::Unfinished(Box::new(input)));
+        let created = self.next_time();
+        let progress = BuildProgress::Unfinished(Box::new(input));
         let build = Arc::new(Build { id, sandbox, created, request, images, templates, labels, progress });
         // A trial that is always undone, so that the build does not fail at its end.
         let trial: Result<(), _> = self.attempt(|draft| {
@@ -80,7 +81,8 @@ impl Draft {
         create.spec.name.namespace = namespace.clone();
         create.spec.template_mut().build = Some(());
         let mut create = self.with_defaults(namespace, Cow::Owned(create)).into_owned();
-        let (spec, quota) = (create.spec.template_mut(), self.state().quota(namespace).unwrap_or_default());
+        let spec = create.spec.template_mut();
+        let quota = self.state().quota(namespace).unwrap_or_default();
         if let Some(max) = self.state().sandbox_rules(namespace).and_then(|rules| rules.max_build_disk_bytes)
         {
             spec.options.get_or_insert_default().build_disk_bytes = Some(max);
@@ -98,7 +100,8 @@ impl Draft {
 
     /// The agent of the last build of this name. Otherwise that of the namespace's last build, unless it is building.
     fn agent_with_cache(&self, namespace: &Label, new: &NewBuild) -> Option<AgentId> {
-        let (state, name) = (self.state(), repository_of(&new.images, &new.templates));
+        let state = self.state();
+        let name = repository_of(&new.images, &new.templates);
         let finished = state.builds(namespace).filter_map(|build| {
             Some((build.repository() == name, build.created, build.result()?.agent.as_ref()?))
         });

@@ -111,7 +111,8 @@ impl Draft {
     /// Returns the namespace that had shared the name, and the image.
     fn unshare(&mut self, cause: &mut Cause, name: &ImageName) -> Option<(Label, BlobDigest)> {
         let image = self.state().shared_image(name)?;
-        let (owner, digest) = (image.namespace.clone(), image.content.digest);
+        let owner = image.namespace.clone();
+        let digest = image.content.digest;
         let change = CatalogChange::Removed(vec![ItemKey::SharedTag(name.clone())]);
         self.push_catalog(cause, &owner, change, format!("shared image {name}"));
         Some((owner, digest))
@@ -167,7 +168,9 @@ impl Draft {
 
     fn collect(&mut self, cause: &mut Cause, namespace: &Label, among: Among) {
         let state = self.state();
-        let (mut builds, mut others, mut blobs) = (Vec::new(), Vec::new(), BTreeSet::<BlobDigest>::new());
+        let mut builds = Vec::new();
+        let mut others = Vec::new();
+        let mut blobs = BTreeSet::<BlobDigest>::new();
         let garbage = match among {
             Among::Images(images) => state.unused_images(namespace, &images, self.next_time()),
             Among::All { older_than } => state.garbage(namespace, self.next_time(), older_than),

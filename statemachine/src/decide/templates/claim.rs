@@ -65,7 +65,8 @@ impl Draft {
             NamedTemplate { version: started.template.origin.as_ref()?.version, ..template.clone() };
         let instance = &mut Arc::make_mut(&mut outdated.spec).instance;
         instance.template = SharedSpec { origin: None, volumes: None, ..(*started.template).clone() }.into();
-        (instance.lifecycle, instance.read_only_root) = (started.lifecycle.clone(), started.read_only_root);
+        instance.lifecycle = started.lifecycle.clone();
+        instance.read_only_root = started.read_only_root;
         instance.lifecycle.start_timeout.take_if(|timeout| *timeout == DEFAULT_START_TIMEOUT);
         Some(outdated)
     }
@@ -154,7 +155,8 @@ impl Draft {
         spec: &SandboxSpec,
         context: &dyn DecisionContext,
     ) -> Option<Sandbox> {
-        let (state, shape) = (self.state(), spec.template.shape());
+        let state = self.state();
+        let shape = spec.template.shape();
         let is_foreign_job =
             spec.template.job_needs.is_some() && spec.name.namespace != template.name.namespace;
         let is_usable = |instance: &&Sandbox| {

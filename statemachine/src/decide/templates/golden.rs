@@ -27,9 +27,11 @@ impl Draft {
             state.golden_instance(template).filter(|golden| state.is_saved_in_store(golden)).cloned()
         {
             self.require_free_name(&create.spec.name)?;
-            let (mut own_cause, mut restore) = (cause.clone(), create.clone());
+            let mut own_cause = cause.clone();
+            let mut restore = create.clone();
             if !self.would_wait_for_quota(create, &golden) {
-                (restore.wait, restore.queue) = (None, None);
+                restore.wait = None;
+                restore.queue = None;
             }
             let restored = self.attempt(|draft| {
                 let mounts = draft.copy_volumes(

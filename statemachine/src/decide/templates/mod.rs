@@ -228,7 +228,8 @@ impl Draft {
 
 /// The create of a sandbox that has nothing but a template's settings.
 fn create_of(spec: &TemplateSpec, name: SandboxName) -> CreateSandbox {
-    let (home, disk) = (spec.instance.home.clone(), spec.instance.disk.clone());
+    let home = spec.instance.home.clone();
+    let disk = spec.instance.disk.clone();
     let has_volumes = home.is_some() || disk.is_some();
     CreateSandbox {
         spec: spec.instance.named(name, RequestId::Uuid(Uuid::nil())),

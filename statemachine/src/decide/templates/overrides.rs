@@ -14,7 +14,8 @@ use crate::volume::{OwnedVolume, VolumeRequests};
 
 /// `base`, which has a template's settings, with everything that `create` sets.
 pub(super) fn merged(base: &CreateSandbox, create: &CreateSandbox, from: &FromTemplate) -> CreateSandbox {
-    let (own, inherited) = (&create.spec.lifecycle, &base.spec.lifecycle);
+    let own = &create.spec.lifecycle;
+    let inherited = &base.spec.lifecycle;
     let spec = SandboxSpec {
         name: create.spec.name.clone(),
         template: merged_template(&base.spec.template, &create.spec.template, from).into(),
@@ -55,7 +56,8 @@ pub(super) fn can_take_on(base: &CreateSandbox, merged: &CreateSandbox, other_eg
     let fixed_options = |options: &SandboxOptions| {
         let mut fixed = SandboxOptions { idle: None, on_expiry: None, ..options.clone() };
         if other_egress {
-            (fixed.egress, fixed.egress_options) = (None, None);
+            fixed.egress = None;
+            fixed.egress_options = None;
             // Programs read their trusted authorities when they start.
             fixed.edit_egress(|egress| egress.intercept = options.egress_options().intercept);
         }
@@ -87,7 +89,8 @@ fn merged_template(base: &SharedSpec, own: &SharedSpec, from: &FromTemplate) -> 
     let mut options = own.options().over(base.options());
     // A job may have to wait in its sandbox for the leader.
     if own.job.is_some() {
-        (options.idle, options.on_expiry) = (None, own.options().on_expiry);
+        options.idle = None;
+        options.on_expiry = own.options().on_expiry;
         options.keep_files = None;
     }
     let mode = own.network.mode.or(base.network.mode);

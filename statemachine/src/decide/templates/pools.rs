@@ -86,7 +86,8 @@ impl Draft {
                 self.discard(instance, "another sandbox needs its quota");
             }
         }
-        let (state, now) = (self.state(), self.next_time());
+        let state = self.state();
+        let now = self.next_time();
         let is_off_target = |template: &&NamedTemplate| {
             let (ready, starting) = state.pool_size(template);
             ready + starting != template.target(now) || state.lacks_golden_instance(template)
@@ -107,7 +108,8 @@ impl Draft {
     /// Terminates instances for the waiting sandboxes that would fit without them. Returns the agent pools in which such
     /// sandboxes wait, where new instances would take the freed capacity.
     fn give_way_to_waiting(&mut self, budget: &Budget, constraints: Constraints<'_>) -> BTreeSet<Label> {
-        let (state, mut contested) = (self.state(), BTreeSet::new());
+        let state = self.state();
+        let mut contested = BTreeSet::new();
         if !state.has_warm_instances() {
             return contested;
         }
@@ -169,7 +171,8 @@ impl Draft {
     }
 
     fn shrink(&mut self, template: &NamedTemplate, budget: &Budget) {
-        let (state, (ready, starting)) = (self.state(), self.state().pool_size(template));
+        let state = self.state();
+        let (ready, starting) = self.state().pool_size(template);
         let excess = (ready + starting).saturating_sub(template.target(self.next_time())) as usize;
         let instances =
             state.instances(template, Readiness::Starting).chain(state.instances(template, Readiness::Ready));
@@ -181,7 +184,8 @@ impl Draft {
     }
 
     fn fill(&mut self, template: &NamedTemplate, budget: &mut Budget, context: &mut dyn DecisionContext) {
-        let (now, (ready, starting)) = (self.next_time(), self.state().pool_size(template));
+        let now = self.next_time();
+        let (ready, starting) = self.state().pool_size(template);
         let at_once = match recent_backoff(template, self) {
             Some(backoff) if now < backoff.until => return,
             // After a failure, each instance that becomes ready allows one more.
@@ -255,7 +259,9 @@ impl Draft {
         let mut create =
             create_of(&template.spec, SandboxName { namespace: namespace.clone(), name: own_name });
         // These apply from the claim on.
-        (create.labels, create.expiry, create.failure_policy) = (Labels::new(), None, FailurePolicy::Manual);
+        create.labels = Labels::new();
+        create.expiry = None;
+        create.failure_policy = FailurePolicy::Manual;
         create.spec.lifecycle.start_timeout.get_or_insert(DEFAULT_START_TIMEOUT);
         create.spec.template_mut().origin =
             Some(TemplateOrigin { name, namespace: None, version: template.version, start });

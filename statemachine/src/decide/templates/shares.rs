@@ -33,17 +33,20 @@ impl Draft {
                     let name = TemplateName { namespace: namespace.clone(), name: name.clone() };
                     state.template(&name).map(|template| template.spec.text_bytes())
                 });
-                let (old, bytes) = (*size, spec.text_bytes());
+                let old = *size;
+                let bytes = spec.text_bytes();
                 *size = old.max(Some(bytes));
                 (new + usize::from(old.is_none()), more + bytes.saturating_sub(old.unwrap_or(0)))
             })
         };
-        let (mut count, mut bytes) = (stored, stored_bytes);
+        let mut count = stored;
+        let mut bytes = stored_bytes;
         let builds = state.build_sandboxes().filter_map(|sandbox| state.build_in(&sandbox.id));
         for (_, build) in builds.filter(|(owner, _)| owner == namespace) {
             let Some(spec) = build.input().and_then(|input| input.template.as_ref()) else { continue };
             let (new, more) = add(&build.templates, spec);
-            (count, bytes) = (count + new, bytes + more);
+            count = count + new;
+            bytes = bytes + more;
         }
         let (new, more) = add(names, spec);
         let share = if new > 0 && count + new > MAX_TEMPLATES_OF_NAMESPACE {

@@ -155,7 +155,8 @@ impl Draft {
         let size_bytes = check_size(size_bytes).map_err(|why| Rejection::invalid("size_bytes", why))?;
         let volume = self.volume_named(name)?;
         let Some(growth) = size_bytes.checked_sub(volume.size_bytes) else {
-            let (old, new) = (format_size(volume.size_bytes), format_size(size_bytes));
+            let old = format_size(volume.size_bytes);
+            let new = format_size(size_bytes);
             let text = format!("volume {name} has {old} and cannot shrink to {new}");
             return Err(Rejection::invalid("size_bytes", text));
         };

@@ -38,7 +38,8 @@ impl Draft {
         let namespace = &spec.name.namespace;
         let mut mounts = Vec::new();
         for (request, path) in requests.mounts.iter().zip(paths) {
-            let (base, kind) = (request.volume.clone(), VolumeKind::Named);
+            let base = request.volume.clone();
+            let kind = VolumeKind::Named;
             let volume =
                 self.volume_named(&VolumeName { namespace: namespace.clone(), base: base.clone(), kind })?;
             if !planted(Bug::AttachNotExclusive) {
@@ -136,7 +137,8 @@ impl Draft {
         reason: String,
         context: &mut dyn DecisionContext,
     ) -> Result<Mount, Rejection> {
-        let (base, kind) = (name.base.clone(), name.kind);
+        let base = name.base.clone();
+        let kind = name.kind;
         // The request is remembered by the event that creates the sandbox.
         let volume = self.push_new_volume(&mut cause.consequence(), name, created, reason, context)?;
         let path = if kind == VolumeKind::Home { HOME_PATH } else { "" };
@@ -155,7 +157,8 @@ fn check_requests(spec: &SandboxSpec, requests: &VolumeRequests) -> Result<Vec<S
         return Err(Rejection::invalid("volumes", text));
     }
     let mut violations = Vec::new();
-    let (mut paths, mut names) = (Vec::new(), BTreeSet::new());
+    let mut paths = Vec::new();
+    let mut names = BTreeSet::new();
     for (index, request) in requests.mounts.iter().enumerate() {
         let mut violated =
             |field: &str, text| violations.push(Violation::new(format!("volumes[{index}].{field}"), text));

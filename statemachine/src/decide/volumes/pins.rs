@@ -33,7 +33,8 @@ impl Draft {
     ) -> Outcome {
         let volume = self.state().volume(&fault.volume).filter(|_| self.state().is_affected_by(fault));
         let Some(volume) = volume.cloned() else { return Outcome::Done };
-        let (name, agent) = (volume.name.short(), &fault.agent);
+        let name = volume.name.short();
+        let agent = &fault.agent;
         let why = match fault.kind {
             FaultKind::Stale => format!(
                 "the copy of volume {name} on agent {agent} is older than its last checkpoint, so the agent's disk has \

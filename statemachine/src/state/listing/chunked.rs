@@ -119,7 +119,8 @@ mod tests {
             let mut model: BTreeSet<u16> = initial.iter().copied().collect();
             let mut set: ChunkedSet<u16> = initial.into_iter().collect();
             for (inserts, first, count) in runs {
-                let (old_set, old_model) = (set.clone(), model.clone());
+                let old_set = set.clone();
+                let old_model = model.clone();
                 for item in (first..first + count).rev() {
                     if inserts {
                         set.insert(item);
