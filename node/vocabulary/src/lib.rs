@@ -1,0 +1,10 @@
+//! The names and units that control nodes, agents, gateways and clients agree on. Internal to Sandkeeper: any release
+//! may change it.
+//!
+//! Each name is declared here once, and the architecture test forbids copies. The crate touches nothing, so the state
+//! machine can use it.
+
+pub mod capabilities;
+pub mod labels;
+pub mod nanos;
+pub mod previews;
