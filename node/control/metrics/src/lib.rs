@@ -1,0 +1,1 @@
+//! Internal to Sandkeeper: any release may change it.
