@@ -5,7 +5,7 @@ use uuid::Uuid;
 
 use crate::checkpoint::CheckpointRef;
 use crate::error::Error;
-use crate::manifest::{Block, Pack};
+use crate::formats::manifest::{Block, Pack};
 use crate::progress::Progress;
 use crate::store::{Store, locate};
 use crate::verify::Verifier;

@@ -16,11 +16,10 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use tokio::fs::File;
 use uuid::Uuid;
 
-use crate::backend::{Backend, Route};
+use crate::backend::{Backend, Route, connect, directory};
 use crate::error::{Error, blocking};
 use crate::store::process_environment;
 use crate::store_url::StoreUrl;
-use crate::{connect, directory};
 
 /// The magic numbers of ext4, XFS, Btrfs, ZFS, F2FS, tmpfs and overlayfs.
 const LOCAL_FILE_SYSTEMS: [u32; 7] =

@@ -8,9 +8,9 @@ use std::ops::Range;
 
 use uuid::Uuid;
 
-use crate::buffers::{BLOB_PART_BYTES, Buffer};
+use crate::backend::buffers::{BLOB_PART_BYTES, Buffer};
 use crate::error::{Error, blocking};
-use crate::names::ObjectId;
+use crate::formats::names::ObjectId;
 use crate::progress::Progress;
 use crate::store::Store;
 

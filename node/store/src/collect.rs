@@ -21,11 +21,12 @@ use sandkeeper_failpoints::{Bug, Mark, mark, planted};
 use tracing::warn;
 use uuid::Uuid;
 
+use crate::backend::directory;
 use crate::checkpoint::CheckpointRef;
 use crate::error::{Error, blocking};
-use crate::names::{ListId, ObjectId, garbage_prefix, volumes_prefix};
+use crate::formats::names::{ListId, ObjectId, garbage_prefix, volumes_prefix};
+use crate::formats::{envelope, garbage};
 use crate::store::{Store, locate};
-use crate::{directory, envelope, garbage};
 
 /// The most manifests that a run holds in memory.
 const CONCURRENT_MANIFESTS: usize = 4;

@@ -11,11 +11,11 @@ use sandkeeper_failpoints::{Mark, mark};
 use tokio::time::{Instant, sleep};
 use tracing::warn;
 
-use crate::buffers::Buffer;
+use crate::backend::buffers::Buffer;
 use crate::checkpoint::{Checkpoint, CheckpointRef};
 use crate::error::{Error, blocking};
+use crate::formats::manifest::{Block, Geometry, Manifest};
 use crate::image::Image;
-use crate::manifest::{Block, Geometry, Manifest};
 use crate::progress::Progress;
 use crate::store::{Store, locate, summary};
 

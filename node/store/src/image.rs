@@ -11,7 +11,7 @@ use rustix::fs::{AtFlags, CWD, Mode, OFlags, SeekFrom};
 use rustix::io::Errno;
 
 use crate::error::Error;
-use crate::manifest::Geometry;
+use crate::formats::manifest::Geometry;
 
 /// How much of a block the file system has allocated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

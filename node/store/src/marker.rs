@@ -6,7 +6,7 @@
 use uuid::Uuid;
 
 use crate::error::Error;
-use crate::names::marker;
+use crate::formats::names::marker;
 use crate::store::Store;
 
 /// Markers are empty. Content up to this size is ignored.

@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
-use crate::buffers::{Buffer, Pool};
+use crate::backend::buffers::{Buffer, Pool};
 use crate::error::{Error, blocking};
+use crate::formats::manifest::{Block, Geometry, Manifest};
 use crate::image::Image;
-use crate::manifest::{Block, Geometry, Manifest};
 use crate::progress::Progress;
 
 /// A step ends when its pack reaches this size.

@@ -14,13 +14,13 @@ use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use uuid::Uuid;
 
-use crate::buffers::Pool;
+use crate::backend::buffers::Pool;
 use crate::checkpoint::{CheckpointRef, Target};
-use crate::envelope;
 use crate::error::{Error, blocking};
-use crate::label::{self, Label};
-use crate::manifest::{Geometry, Manifest, Pack};
-use crate::names::ObjectId;
+use crate::formats::envelope;
+use crate::formats::label::{self, Label};
+use crate::formats::manifest::{Geometry, Manifest, Pack};
+use crate::formats::names::ObjectId;
 use crate::relay::MAX_NAMES;
 use crate::relay_budget::Budget;
 use crate::store::{Store, locate};

@@ -2,8 +2,8 @@
 
 use crate::checkpoint::{Checkpoint, CheckpointRef, Target};
 use crate::error::Error;
-use crate::manifest::{Geometry, Manifest};
-use crate::names::ObjectId;
+use crate::formats::manifest::{Geometry, Manifest};
+use crate::formats::names::ObjectId;
 use crate::store::{Store, locate};
 
 impl Store {

@@ -8,11 +8,11 @@ use tracing::warn;
 use uuid::Uuid;
 
 use crate::checkpoint::{Checkpoint, CheckpointRef, Target};
-use crate::envelope;
 use crate::error::{Error, blocking};
-use crate::label::{self, Label};
-use crate::manifest::Manifest;
-use crate::names::{ObjectId, volumes_prefix};
+use crate::formats::envelope;
+use crate::formats::label::{self, Label};
+use crate::formats::manifest::Manifest;
+use crate::formats::names::{ObjectId, volumes_prefix};
 use crate::store::{Store, summary};
 use crate::verify::Verifier;
 

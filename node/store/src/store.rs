@@ -7,15 +7,15 @@ use std::sync::Arc;
 use bytes::Bytes;
 use uuid::Uuid;
 
-use crate::backend::{Backend, Route, probe_name};
-use crate::buffers::{BLOB_PART_BYTES, Pool};
+use crate::backend::buffers::{BLOB_PART_BYTES, Pool};
+use crate::backend::{Backend, Route, connect, directory, probe_name};
 use crate::checkpoint::{Checkpoint, CheckpointRef};
 use crate::error::{Error, blocking};
-use crate::manifest::Manifest;
-use crate::names::{ObjectId, volumes_prefix};
+use crate::formats::envelope;
+use crate::formats::manifest::Manifest;
+use crate::formats::names::{ObjectId, volumes_prefix};
 use crate::relay::{Checked, Relay, Scope};
 use crate::store_url::StoreUrl;
-use crate::{connect, directory, envelope};
 
 /// A client of a volume store. Clones share their connections, and 8 buffers for pack data. A buffer takes about
 /// 4 MiB, or 8 MiB with the largest images.

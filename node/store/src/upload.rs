@@ -12,10 +12,10 @@ use tracing::warn;
 
 use crate::checkpoint::{Checkpoint, CheckpointRef, Target};
 use crate::error::{Error, blocking};
+use crate::formats::label::Label;
+use crate::formats::manifest::{Block, Geometry, Manifest, Pack};
+use crate::formats::names::ObjectId;
 use crate::image::{Allocation, Image};
-use crate::label::Label;
-use crate::manifest::{Block, Geometry, Manifest, Pack};
-use crate::names::ObjectId;
 use crate::packer::{Packer, Step};
 use crate::progress::Progress;
 use crate::store::{Store, locate};

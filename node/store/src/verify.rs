@@ -6,12 +6,12 @@ use futures::{StreamExt, TryStreamExt, stream};
 use uuid::Uuid;
 
 use crate::backend::Route;
-use crate::buffers::Buffer;
+use crate::backend::buffers::Buffer;
 use crate::checkpoint::CheckpointRef;
 use crate::download::unpack;
 use crate::error::{Error, blocking};
-use crate::manifest::{Block, Geometry, Manifest, Pack};
-use crate::names::{ObjectId, volumes_prefix};
+use crate::formats::manifest::{Block, Geometry, Manifest, Pack};
+use crate::formats::names::{ObjectId, volumes_prefix};
 use crate::progress::Progress;
 use crate::relay::MAX_NAMES;
 use crate::store::{Store, locate};

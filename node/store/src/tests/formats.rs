@@ -4,9 +4,9 @@ use std::num::NonZeroU64;
 
 use uuid::Uuid;
 
-use crate::label::Label;
-use crate::manifest::{Block, Geometry, MAX_IMAGE_BYTES, Manifest, Pack};
-use crate::names::{ListId, ObjectId};
+use crate::formats::label::Label;
+use crate::formats::manifest::{Block, Geometry, MAX_IMAGE_BYTES, Manifest, Pack};
+use crate::formats::names::{ListId, ObjectId};
 use crate::{envelope, garbage};
 
 const MANIFEST_V1: &[u8] = include_bytes!("golden/manifest-v1");

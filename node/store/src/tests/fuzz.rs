@@ -4,9 +4,9 @@ use test_fuzz::fuzz;
 use uuid::Uuid;
 
 use crate::download::unpack;
-use crate::garbage;
-use crate::manifest::{Block, Geometry, Manifest};
-use crate::names::{ListId, ObjectId};
+use crate::formats::garbage;
+use crate::formats::manifest::{Block, Geometry, Manifest};
+use crate::formats::names::{ListId, ObjectId};
 use crate::progress::Progress;
 
 #[test]

@@ -4,9 +4,9 @@ use std::ops::Range;
 
 use serde::{Deserialize, Serialize};
 
-use crate::envelope::Format;
+use super::envelope::Format;
+use super::names::ObjectId;
 use crate::error::Error;
-use crate::names::ObjectId;
 
 const FORMAT: Format = Format { magic: *b"SKVOLMAN", version: 1 };
 

@@ -1,8 +1,8 @@
 //! The garbage list: objects that a collection found unreferenced. This is a stored format. The date is in the name.
 
-use crate::envelope::Format;
+use super::envelope::Format;
+use super::names::ObjectId;
 use crate::error::Error;
-use crate::names::ObjectId;
 
 const FORMAT: Format = Format { magic: *b"SKVOLGAR", version: 1 };
 

@@ -15,7 +15,7 @@ use object_store::prefix::PrefixStore;
 use object_store::{BackoffConfig, ClientConfigKey, ClientOptions, ObjectStore, RetryConfig};
 use sandkeeper_transport::tls::self_signed_servers;
 
-use crate::credentials::named;
+use super::credentials::named;
 use crate::store_url::{Location, Service};
 
 /// The variables that supply keys for each service.

@@ -6,7 +6,7 @@
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use crate::envelope::Format;
+use super::envelope::Format;
 use crate::error::Error;
 
 const FORMAT: Format = Format { magic: *b"SKVOLLAB", version: 1 };

@@ -1,5 +1,10 @@
 //! Requests to the object store. Each has a deadline, and its error distinguishes a missing object from an outage.
 
+pub(crate) mod buffers;
+pub(crate) mod connect;
+mod credentials;
+pub(crate) mod directory;
+
 use std::fmt::Display;
 use std::io::{self, Read, Seek, SeekFrom};
 use std::ops::Range;
@@ -17,8 +22,7 @@ use tokio::sync::OnceCell;
 use tokio::time::timeout;
 use uuid::Uuid;
 
-use crate::buffers::{Buffer, Pool};
-use crate::directory;
+use self::buffers::{Buffer, Pool};
 use crate::error::{Error, blocking, cause};
 use crate::relay::{Relay, Scope};
 use crate::store_url::StoreUrl;
