@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
+use std::fmt;
 use std::net::SocketAddr;
 use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
@@ -165,16 +166,20 @@ pub fn gateway_url(text: &str) -> Result<reqwest::Url, String> {
 
 /// A parser for a value that may hold a credential. Unlike clap's own errors, its errors do not quote the value.
 #[derive(Clone)]
-pub struct Confidential<T>(pub fn(&str) -> Result<T, String>);
+pub struct Confidential<T, E>(pub fn(&str) -> Result<T, E>);
 
-impl<T: Clone + Send + Sync + 'static> TypedValueParser for Confidential<T> {
+impl<T: Clone + Send + Sync + 'static, E: Clone + fmt::Display + 'static> TypedValueParser
+    for Confidential<T, E>
+{
     type Value = T;
 
     fn parse_ref(&self, _: &Command, arg: Option<&Arg>, value: &OsStr) -> Result<T, clap::Error> {
-        value.to_str().ok_or_else(|| "it is not valid UTF-8".to_owned()).and_then(self.0).map_err(|why| {
+        let invalid = |why: &dyn fmt::Display| {
             let arg = arg.map(ToString::to_string).unwrap_or_default();
             clap::Error::raw(ErrorKind::ValueValidation, format!("invalid value for '{arg}': {why}"))
-        })
+        };
+        let text = value.to_str().ok_or_else(|| invalid(&"it is not valid UTF-8"))?;
+        (self.0)(text).map_err(|why| invalid(&why))
     }
 }
 
@@ -218,7 +223,7 @@ pub fn choice<T: ValueEnum>(text: &str) -> Result<T, String> {
 pub type Entry<T> = Option<T>;
 
 /// A parser for the entries of a list, which ignores the blanks around each.
-pub fn entry<T>(parse: fn(&str) -> Result<T, String>) -> impl Fn(&str) -> Result<Entry<T>, String> + Clone {
+pub fn entry<T, E>(parse: fn(&str) -> Result<T, E>) -> impl Fn(&str) -> Result<Entry<T>, E> + Clone {
     move |text| Some(text.trim()).filter(|text| !text.is_empty()).map(parse).transpose()
 }
 
