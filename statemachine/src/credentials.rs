@@ -5,10 +5,10 @@ use std::fmt::Display;
 use crate::access::{
     Credential, Isolation, Principal, Role, SshKey, SshKeyId, Token, TokenProof, TokenState,
 };
-use crate::ids::{AgentId, Digest, Timestamp};
 use crate::rejection::Rejection;
 use crate::spec::network::NetworkMode;
 use crate::state::{Sandbox, State};
+use crate::values::ids::{AgentId, Digest, Timestamp};
 
 impl State {
     /// The token that `proof` belongs to.

@@ -14,7 +14,7 @@ use serde::Deserialize;
 
 use crate::encoding::{Decoder, encode_into};
 use crate::event::Event;
-use crate::ids::{Revision, Term, Timestamp};
+use crate::values::ids::{Revision, Term, Timestamp};
 use crate::version::{CLUSTER_VERSION, TAGGED_FIELDS_SINCE};
 
 /// The newest entry format. It is format 2 with tagged fields allowed; the number makes older programs refuse it clearly.

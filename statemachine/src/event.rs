@@ -9,14 +9,11 @@ use uuid::Uuid;
 
 use crate::access::AccessEvent;
 use crate::access::actor::Actor;
-use crate::backups::BackupChange;
-use crate::egress::EgressChange;
+use crate::access::egress_rules::EgressChange;
+use crate::cluster::backups::BackupChange;
 use crate::encoding::{tags, version_of_tags};
 use crate::fleet::agent_spec::AgentSpec;
 use crate::fleet::pressure::Pressure;
-use crate::ids::{
-    AgentId, Generation, Label, RequestId, Revision, SandboxId, SandboxName, StreamKey, Timestamp,
-};
 use crate::image::CatalogEvent;
 use crate::image_name::ClusterImage;
 use crate::job::JobEvent;
@@ -27,7 +24,10 @@ use crate::spec::shared_spec::{KeptLayer, SharedSpec};
 use crate::spec::{FailurePolicy, SandboxSpec};
 use crate::status::cause::StatusCause;
 use crate::status::wait::Wait;
-use crate::text_map::{Labels, TextMap};
+use crate::values::ids::{
+    AgentId, Generation, Label, RequestId, Revision, SandboxId, SandboxName, StreamKey, Timestamp,
+};
+use crate::values::text_map::{Labels, TextMap};
 use crate::version::{
     BACKUPS_SINCE, BOXES_SINCE, CALLBACKS_SINCE, DRAINS_SINCE, IMAGES_SINCE, JOBS_SINCE, KEPT_FILES_SINCE,
     LAYERS_SINCE, PRESSURE_SINCE, REPAIRS_SINCE, TEAMS_SINCE, TEMPLATES_SINCE, TIME_CORRECTIONS_SINCE,
@@ -436,7 +436,7 @@ pub struct SandboxUpdate {
     pub egress: Option<Box<EgressChange>>,
     /// Changes its limits and its allocation, without a restart. In a command, an amount of 0 stays as it is.
     #[serde(with = "tags::Resize")]
-    pub resources: Option<crate::resources::Resources>,
+    pub resources: Option<crate::values::resources::Resources>,
     /// Changes the image of later generations.
     #[serde(with = "tags::ImageChange")]
     pub image: Option<Box<ImageChange>>,

@@ -7,7 +7,7 @@ use std::str::FromStr;
 use serde::{Deserialize, Serialize};
 use smol_str::{SmolStr, format_smolstr};
 
-use crate::ids::{Digest, Label};
+use crate::values::ids::{Digest, Label};
 
 /// A registry's longest name and longest tag.
 const MAX_NAME_BYTES: usize = 384;

@@ -7,8 +7,8 @@ use serde::de::Visitor;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::encoding::tags;
-use crate::ids::{Digest, Timestamp};
 use crate::image_name::BlobDigest;
+use crate::values::ids::{Digest, Timestamp};
 
 /// What a job runs.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

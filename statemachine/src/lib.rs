@@ -9,36 +9,33 @@
 
 mod access;
 mod apply;
-mod backups;
+mod cluster;
 mod command;
 mod context;
 mod credentials;
 mod decide;
 mod draft;
-mod egress;
 mod encoding;
 mod entry;
 mod event;
 mod fleet;
-mod ids;
 mod image;
 mod image_name;
 mod job;
 pub mod limits;
 mod placement;
 mod rejection;
-mod resources;
 mod spec;
 mod state;
 mod status;
 #[cfg(test)]
 mod tests;
-mod text_map;
-mod timeline;
+mod values;
 mod version;
 mod volume;
 
 pub use access::actor::Actor;
+pub use access::egress_rules::{EgressChange, EgressHeader, EgressOptions, EgressRules};
 pub use access::{
     AccessCommand, AccessEvent, Amounts, Credential, EgressAuthority, EgressCommand, EgressEvent, Grants,
     Isolation, JoinTerms, Joined, NewSecret, Principal, Purpose, Quota, QuotaChange, Reencryption, Role,
@@ -48,7 +45,8 @@ pub use access::{
 };
 pub use access::{EscrowedKey, MAX_ESCROWED_KEYS, Protection, ProtectionChange};
 pub use apply::Applied;
-pub use backups::{BackupChange, BackupSettings, Backups, StoredBackup};
+pub use cluster::backups::{BackupChange, BackupSettings, Backups, StoredBackup};
+pub use cluster::timeline::{MIN_TIME_CORRECTION, Timeline};
 pub use command::{
     BlobAction, CallerId, CatalogAction, CatalogCommand, Command, CreateSandbox, Departure, Expiry,
     JobCommand, NewBuild, Report, ReportedState, Request, SandboxRef, StartMode, StreamPosition, Target,
@@ -63,7 +61,6 @@ pub use decide::{
     decide,
 };
 pub use draft::Draft;
-pub use egress::{EgressChange, EgressHeader, EgressOptions, EgressRules};
 pub use encoding::{EncodingError, decode};
 pub use entry::{DecodeError, ENTRY_FORMAT, Entry, EntryHead, MAX_ENTRY_BYTES};
 pub use event::{
@@ -74,10 +71,6 @@ pub use event::{NewTtl, TtlMode};
 pub use fleet::agent_spec::AgentSpec;
 pub use fleet::capabilities::{Capabilities, MissingCapability};
 pub use fleet::pressure::Pressure;
-pub use ids::{
-    AgentId, Digest, Generation, Incarnation, InvalidName, Label, MAX_LABEL_BYTES, MAX_REQUEST_ID_BYTES,
-    RequestId, Revision, SandboxId, SandboxName, StreamKey, Term, Timestamp,
-};
 pub use image::{
     BLOB_GRACE, BlobState, Build, BuildFailure, BuildInput, BuildProgress, BuildResult, CatalogChange,
     CatalogEvent, ImageContent, Item, ItemKey, MAX_BLOB_BYTES, MAX_BLOBS, StoredBlob, UPLOAD_LEASE,
@@ -90,7 +83,6 @@ pub use job::{
 pub use limits::job::{MAX_JOB_BYTES, MAX_JOB_FILES, MAX_JOB_INPUT_BYTES, MAX_JOB_OUTPUT_BYTES, check_job};
 pub use placement::{Shortage, VolumeShortage};
 pub use rejection::Rejection;
-pub use resources::{Capacity, Resources};
 pub use spec::host_dirs::{HostDir, HostDirNeeds, HostMount};
 pub use spec::lifecycle::{Check, Lifecycle, Probe};
 pub use spec::named_template::{
@@ -117,8 +109,12 @@ pub use state::{
 };
 pub use status::cause::{CauseKind, SaveState, StatusCause};
 pub use status::wait::Wait;
-pub use text_map::{Labels, TextMap};
-pub use timeline::{MIN_TIME_CORRECTION, Timeline};
+pub use values::ids::{
+    AgentId, Digest, Generation, Incarnation, InvalidName, Label, MAX_LABEL_BYTES, MAX_REQUEST_ID_BYTES,
+    RequestId, Revision, SandboxId, SandboxName, StreamKey, Term, Timestamp,
+};
+pub use values::resources::{Capacity, Resources};
+pub use values::text_map::{Labels, TextMap};
 pub use version::{
     BACKUPS_SINCE, BOXES_SINCE, CASE_LINKS_SINCE, CLUSTER_VERSION, DERIVED_ACCESS_SINCE, IMAGES_SINCE,
     JOBS_SINCE, JUDGE_SINCE, KEPT_FILES_SINCE, KEPT_SETTINGS_SINCE, PRESSURE_SINCE, REPAIRS_SINCE,

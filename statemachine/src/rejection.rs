@@ -9,13 +9,13 @@ use smol_str::SmolStr;
 use uuid::Uuid;
 
 use crate::access::SshKeyId;
-use crate::ids::{AgentId, Label, RequestId, Revision, SandboxId, SandboxName};
 use crate::image_name::BlobDigest;
 use crate::limits::job::MAX_JOBS;
 use crate::limits::{
     MAX_AGENTS, MAX_KEPT_BYTES, MAX_STREAM_CLIENTS, MAX_WAITING, MAX_WAITING_SHAPES, STREAM_WINDOW, Violation,
 };
 use crate::placement::Shortage;
+use crate::values::ids::{AgentId, Label, RequestId, Revision, SandboxId, SandboxName};
 use crate::volume::{SnapshotName, VolumeName};
 
 /// Why a command was rejected.

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
 
 use crate::access::Principal;
-use crate::ids::AgentId;
+use crate::values::ids::AgentId;
 use crate::version::SECURITY_SINCE;
 
 /// Who caused an event.

@@ -11,7 +11,7 @@ use super::rules::{RulesChange, SandboxRules};
 use super::sealed::Reencryption;
 use super::ssh::{SshCommand, SshEvent};
 use super::token::{Joined, MAX_JOIN_TTL_NANOS, MAX_JOIN_USES, Rotation, TokenSpec};
-use crate::ids::{Digest, Label, Timestamp};
+use crate::values::ids::{Digest, Label, Timestamp};
 use crate::version::{
     BOXES_SINCE, DERIVED_ACCESS_SINCE, DISPOSABLE_AGENTS_SINCE, KEY_ROTATION_SINCE, PROTECTION_SINCE,
     SECURITY_SINCE, TEAMS_SINCE,

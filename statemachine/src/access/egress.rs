@@ -7,9 +7,9 @@ use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
 use uuid::Uuid;
 
-use crate::egress::EgressRules;
-use crate::ids::{Label, Timestamp};
-use crate::text_map::Labels;
+use crate::access::egress_rules::EgressRules;
+use crate::values::ids::{Label, Timestamp};
+use crate::values::text_map::Labels;
 use crate::version::{DEFAULT_POLICY_SINCE, EGRESS_NAMES_SINCE, KEY_ROTATION_SINCE};
 
 /// A value that agents add to the requests of a namespace's sandboxes.

@@ -4,6 +4,7 @@
 pub(crate) mod actor;
 mod command;
 mod egress;
+pub(crate) mod egress_rules;
 mod principal;
 mod protection;
 mod quota;

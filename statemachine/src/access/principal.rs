@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
 
 use crate::encoding::tags;
-use crate::ids::{Digest, Label, Timestamp};
+use crate::values::ids::{Digest, Label, Timestamp};
 
 /// What a principal may do. Variants are append-only.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]

@@ -4,9 +4,9 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use crate::resources::Capacity;
 use crate::status::legacy_reasons::{ASK_FOR_LESS, is_permanent_objection};
 use crate::status::wait::Need;
+use crate::values::resources::Capacity;
 use crate::volume::format_size;
 
 /// The limits of a namespace. None: unlimited.

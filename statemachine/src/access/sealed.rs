@@ -5,7 +5,7 @@ use smol_str::SmolStr;
 use uuid::Uuid;
 
 use crate::encoding::digest_of;
-use crate::ids::{Digest, Label, Revision, SandboxId, SandboxName};
+use crate::values::ids::{Digest, Label, Revision, SandboxId, SandboxName};
 use crate::volume::VolumeId;
 
 /// A record that may have encrypted values. Variants are append-only.

@@ -9,7 +9,7 @@ use smol_str::SmolStr;
 use super::principal::Grants;
 use super::quota::Quota;
 use crate::encoding::tags;
-use crate::ids::{Digest, Label, Timestamp};
+use crate::values::ids::{Digest, Label, Timestamp};
 
 /// The first 64 bits of a key's SHA-256. It names a key, but does not authenticate one.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]

@@ -5,7 +5,7 @@ use smol_str::SmolStr;
 
 use super::principal::{Credential, Grants, Principal, Role, TokenId, TokenProof};
 use crate::encoding::tags;
-use crate::ids::{Digest, Label, Timestamp};
+use crate::values::ids::{Digest, Label, Timestamp};
 
 /// The lifetime of a control node's join token, which is worth the whole cluster. That of agents may last ten years.
 pub const MAX_JOIN_TTL_NANOS: i64 = 24 * 3600 * 1_000_000_000;

@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use crate::access::{AccessEvent, Quota, SandboxRules, SshEvent, SshKey, SshKeyId, SshKeyOrigin, Token};
-use crate::ids::{Label, Timestamp};
 use crate::limits::MAX_JOIN_USES;
 use crate::state::{AccessRecord, SshRecord, SshTable, State};
+use crate::values::ids::{Label, Timestamp};
 use crate::version::{PROTECTION_SINCE, TIME_CORRECTIONS_SINCE};
 
 impl State {

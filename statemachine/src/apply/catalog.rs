@@ -4,11 +4,11 @@ use std::sync::Arc;
 
 use uuid::Uuid;
 
-use crate::ids::{Label, Timestamp};
 use crate::image::{
     BlobState, BuildFailure, BuildProgress, BuildResult, CatalogChange, CatalogEvent, Item, ItemKey,
 };
 use crate::state::{CatalogRecord, State};
+use crate::values::ids::{Label, Timestamp};
 
 impl State {
     pub(super) fn apply_to_catalog(

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use crate::access::EgressEvent;
-use crate::ids::Label;
 use crate::state::{AccessRecord, EgressRecord, EgressTable, State};
+use crate::values::ids::Label;
 
 impl State {
     pub(super) fn apply_to_egress(&mut self, event: &EgressEvent) {

@@ -3,9 +3,9 @@
 use std::sync::Arc;
 
 use crate::event::Header;
-use crate::ids::{SandboxId, Timestamp};
 use crate::job::{JobEvent, JobResult};
 use crate::state::{Job, JobProgress, State};
+use crate::values::ids::{SandboxId, Timestamp};
 
 impl State {
     pub(super) fn apply_to_job(&mut self, header: &Header, event: &JobEvent, time: Timestamp) {

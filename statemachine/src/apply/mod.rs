@@ -22,8 +22,6 @@ use smallvec::SmallVec;
 use self::status::{change_status, check_transition, follow_pause};
 use crate::entry::Entry;
 use crate::event::{Event, EventKind, Header, SandboxCreated, SandboxUpdate};
-use crate::ids::{AgentId, Generation, Revision, SandboxId, Term, Timestamp};
-use crate::resources::Capacity;
 use crate::spec::options::SandboxOptions;
 use crate::spec::shared_spec::SharedSpec;
 use crate::state::digest::link;
@@ -32,6 +30,8 @@ use crate::state::{
     Status,
 };
 use crate::status::cause::{CauseKind, StatusCause};
+use crate::values::ids::{AgentId, Generation, Revision, SandboxId, Term, Timestamp};
+use crate::values::resources::Capacity;
 use crate::version::{CAUSES_SINCE, KEPT_SETTINGS_SINCE, REPAIRS_SINCE, TAGGED_FIELDS_SINCE, TEAMS_SINCE};
 
 /// The result of applying an entry.

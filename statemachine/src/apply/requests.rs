@@ -2,13 +2,13 @@
 
 use super::subject_agent;
 use crate::event::{Event, EventKind, RequestMemory};
-use crate::ids::{RequestId, Revision, SandboxId, StreamKey, Timestamp};
 use crate::limits::FORGOTTEN_A_CREATE;
 use crate::spec::Mode;
 use crate::state::{
     BatchSandbox, Phase, RememberedBatch, RequestKey, RequestRecord, RequestResult, Sandbox, State,
     StreamAnswer, StreamClient,
 };
+use crate::values::ids::{RequestId, Revision, SandboxId, StreamKey, Timestamp};
 
 impl State {
     /// Records the request that caused an event, if this event carries the request's record.

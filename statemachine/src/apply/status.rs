@@ -2,10 +2,10 @@
 
 use super::subject_agent;
 use crate::event::{EventKind, Header};
-use crate::ids::{Generation, Revision, Timestamp};
 use crate::state::{Held, Phase, Sandbox, Status, Suspension};
 use crate::status::cause::{SaveState, StatusCause};
 use crate::status::wait::{Undo, Wait};
+use crate::values::ids::{Generation, Revision, Timestamp};
 use crate::version::{CAUSES_SINCE, KEPT_SETTINGS_SINCE, RESUME_TIME_SINCE};
 
 /// Applies an event to a sandbox's status, as the cluster version `version` does.

@@ -7,11 +7,11 @@ use uuid::Uuid;
 use super::status::{change_status, check_transition};
 use super::subject_sandbox;
 use crate::event::{Event, EventKind, SandboxCreated, SandboxUpdate};
-use crate::ids::{Label, Timestamp};
 use crate::spec::SandboxSpec;
 use crate::spec::named_template::{TemplateChange, TemplateEvent};
 use crate::spec::shared_spec::TemplateStart;
 use crate::state::{Demand, Hashed, NamedTemplate, Phase, Sandbox, State};
+use crate::values::ids::{Label, Timestamp};
 
 /// Marks a sandbox that was a warm instance in a backup. Its value is the name of the template.
 const RESTORED_INSTANCE_LABEL: &str = "restored-instance-of";

@@ -4,9 +4,9 @@ use sandkeeper_failpoints::{Bug, planted};
 
 use super::subject_agent;
 use crate::event::Header;
-use crate::ids::{SandboxId, Timestamp};
 use crate::state::{Pin, State, Volume, VolumeSnapshot};
 use crate::status::cause::{CauseKind, StatusCause};
+use crate::values::ids::{SandboxId, Timestamp};
 use crate::volume::{MAX_BROKEN_PINS, Mount, SnapshotEvent, VolumeEvent, VolumeKind, VolumeSubject};
 
 impl State {

@@ -7,10 +7,10 @@ use smol_str::SmolStr;
 use uuid::Uuid;
 
 use super::CreateSandbox;
-use crate::ids::Label;
 use crate::image::{BuildFailure, BuildInput, ImageContent};
 use crate::image_name::{BlobDigest, ImageName};
-use crate::text_map::Labels;
+use crate::values::ids::Label;
+use crate::values::text_map::Labels;
 
 /// A command about a namespace's catalog.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -10,20 +10,20 @@ use uuid::Uuid;
 pub use self::catalog::{BlobAction, CatalogAction, CatalogCommand, NewBuild};
 use crate::access::actor::Actor;
 use crate::access::{AccessCommand, EgressCommand, SshCommand};
-use crate::backups::BackupChange;
+use crate::cluster::backups::BackupChange;
 use crate::encoding::{digest_of, tags, version_of_tags};
 use crate::event::SandboxUpdate;
 use crate::fleet::agent_spec::AgentSpec;
 use crate::fleet::pressure::Pressure;
-use crate::ids::{
-    AgentId, Generation, Incarnation, Label, RequestId, Revision, SandboxId, SandboxName, StreamKey,
-    Timestamp,
-};
 use crate::image::ImageContent;
 use crate::job::{JobInput, JobResult};
 use crate::spec::named_template::{FromTemplate, TemplateAction, TemplateCommand};
 use crate::spec::{FailurePolicy, SandboxSpec};
-use crate::text_map::Labels;
+use crate::values::ids::{
+    AgentId, Generation, Incarnation, Label, RequestId, Revision, SandboxId, SandboxName, StreamKey,
+    Timestamp,
+};
+use crate::values::text_map::Labels;
 use crate::version::{
     BACKUPS_SINCE, BOXES_SINCE, CALLBACKS_SINCE, DISPOSABLE_AGENTS_SINCE, DRAINS_SINCE, IMAGES_SINCE,
     JOBS_SINCE, KEPT_FILES_SINCE, PRESSURE_SINCE, REPAIRS_SINCE, TEAMS_SINCE, TEMPLATES_SINCE,

@@ -6,7 +6,7 @@ use imbl::{OrdMap, OrdSet};
 use uuid::Uuid;
 
 use crate::context::unknown::UnknownByAgent;
-use crate::ids::{AgentId, Label, Revision, SandboxId, Timestamp};
+use crate::values::ids::{AgentId, Label, Revision, SandboxId, Timestamp};
 
 /// Inputs that only the leader has: randomness, and unreplicated information about agents.
 pub trait DecisionContext {

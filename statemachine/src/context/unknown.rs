@@ -4,10 +4,10 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use crate::ids::{AgentId, Generation, SandboxId};
 use crate::spec::SandboxSpec;
 use crate::state::State;
-use crate::text_map::Labels;
+use crate::values::ids::{AgentId, Generation, SandboxId};
+use crate::values::text_map::Labels;
 
 /// Which cluster's label a sandbox has.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]

@@ -5,11 +5,11 @@ use crate::decide::Outcome;
 use crate::decide::templates::Budget;
 use crate::draft::{Cause, Draft};
 use crate::event::{EventKind, Subject};
-use crate::ids::{AgentId, Timestamp};
 use crate::limits::MAX_HOUSEKEEPING_EVENTS;
 use crate::state::Sandbox;
 use crate::status::cause::CauseKind;
 use crate::status::legacy_reasons::EXPIRED;
+use crate::values::ids::{AgentId, Timestamp};
 
 /// The most requests that one event prunes: a few milliseconds of work on every replica.
 const PRUNED_AT_ONCE: u32 = 1_000;

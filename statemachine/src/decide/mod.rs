@@ -4,47 +4,24 @@
 //! draft unchanged.
 
 mod access;
-mod adopt;
 mod agent;
-mod backups;
-mod batch;
-mod callbacks;
 mod catalog;
 mod cluster;
-mod command_size;
-mod create;
-mod departure;
-mod drain;
-mod egress;
+pub(crate) mod create;
 mod explain;
-mod fork;
-mod holds;
 mod housekeeping;
-mod image;
 mod jobs;
-mod kept_files;
-mod layers;
-mod life;
-mod memory;
-mod quota_waits;
-mod recovery;
-mod report;
-mod resize;
-pub(crate) mod runtime_class;
-mod stop;
-mod stream;
-mod suspend;
+mod sandbox;
+mod scheduling;
 mod templates;
-mod unsent;
 mod volumes;
-mod waiting;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use self::stop::Queueing;
+use self::sandbox::stop::Queueing;
 use crate::access::actor::Actor;
 use crate::access::{AccessCommand, SshCommand, Token};
 use crate::command::{Command, Request, SandboxRef, StartMode, StreamPosition};
@@ -52,22 +29,22 @@ use crate::context::DecisionContext;
 use crate::context::unknown::UnknownSandbox;
 use crate::draft::{Cause, Draft};
 use crate::event::{Event, EventKind, RequestMemory, RequestRef};
-use crate::ids::{
-    AgentId, Label, MAX_REQUEST_ID_BYTES, RequestId, Revision, SandboxId, SandboxName, Timestamp,
-};
 use crate::limits::{MAX_ACTOR_BYTES, MAX_DURATION_NANOS, MAX_REQUESTS, RESERVED_REQUESTS, bounded};
 use crate::rejection::Rejection;
 use crate::state::{
     Agent, BatchSandbox, NamedTemplate, PoolStatus, RequestKey, RequestResult, Sandbox, State, Volume,
     VolumeSnapshot,
 };
+use crate::values::ids::{
+    AgentId, Label, MAX_REQUEST_ID_BYTES, RequestId, Revision, SandboxId, SandboxName, Timestamp,
+};
 use crate::volume::VolumeEvent;
 
-pub use adopt::Adoption;
+pub use agent::adopt::Adoption;
 pub use cluster::check_cluster_version;
+pub use create::fork::check_forkable;
 pub use explain::{AgentExplained, Explanation};
-pub use fork::check_forkable;
-pub use life::check_not_warm;
+pub use sandbox::life::check_not_warm;
 
 /// The response to an accepted command.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

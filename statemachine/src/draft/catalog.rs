@@ -2,9 +2,9 @@
 
 use super::{Cause, Draft};
 use crate::event::{EventKind, Subject};
-use crate::ids::{Label, SandboxId};
 use crate::image::{Build, BuildFailure, BuildResult, CatalogChange, CatalogEvent};
 use crate::image_name::BlobDigest;
+use crate::values::ids::{Label, SandboxId};
 
 impl Draft {
     pub(crate) fn push_catalog(

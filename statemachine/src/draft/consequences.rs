@@ -8,8 +8,8 @@ use sandkeeper_failpoints::{Bug, planted};
 use super::{Cause, Draft};
 use crate::event::{EventKind, Subject};
 use crate::fleet::capabilities::Capabilities;
-use crate::ids::AgentId;
 use crate::state::{Phase, Sandbox, Volume};
+use crate::values::ids::AgentId;
 use crate::volume::{VolumeEvent, VolumeId, VolumeKind, VolumeSubject};
 
 impl Draft {

@@ -2,11 +2,11 @@
 
 use super::{Cause, Draft};
 use crate::event::{EventKind, Subject};
-use crate::ids::{SandboxId, SandboxName};
 use crate::job::{JobEvent, JobResult, Verdict};
 use crate::limits::{MAX_REASON_BYTES, bounded};
 use crate::state::{Job, Phase};
 use crate::status::cause::CauseKind;
+use crate::values::ids::{SandboxId, SandboxName};
 
 impl Draft {
     pub(crate) fn push_job(

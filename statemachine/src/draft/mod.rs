@@ -13,13 +13,13 @@ use crate::access::actor::Actor;
 use crate::encoding::encode_into;
 use crate::entry::{Entry, FIXED_BYTES, MAX_ENTRY_BYTES};
 use crate::event::{Event, EventKind, Header, RequestRef, Subject};
-use crate::ids::{AgentId, Generation, Revision, Term, Timestamp};
 use crate::limits::{MAX_DECISION_BYTES, MAX_REASON_BYTES, bounded};
 use crate::placement::{Constraints, Shortage, shortage_under};
 use crate::spec::shared_spec::Shape;
 use crate::state::digest::link;
 use crate::state::{Sandbox, State};
 use crate::status::cause::{Reason, StatusCause};
+use crate::values::ids::{AgentId, Generation, Revision, Term, Timestamp};
 use crate::version::{CAUSES_SINCE, CLUSTER_VERSION};
 
 /// An entry under construction. Each event is applied to the working copy as soon as it is decided, so that the next

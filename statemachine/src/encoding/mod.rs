@@ -12,7 +12,7 @@ use serde::de::DeserializeOwned;
 pub(crate) use self::decoder::Decoder;
 pub use self::decoder::EncodingError;
 use self::encoder::Encoder;
-use crate::ids::Digest;
+use crate::values::ids::Digest;
 
 /// A typical record is shorter than this, in bytes.
 const TYPICAL_BYTES: usize = 512;

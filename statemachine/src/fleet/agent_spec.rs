@@ -6,11 +6,11 @@ use serde::{Deserialize, Serialize};
 
 use crate::encoding::tags;
 use crate::fleet::capabilities::Capabilities;
-use crate::ids::{AgentId, Incarnation, Label};
-use crate::resources::{Capacity, DEFAULT_VM_MEMORY_BYTES, Resources};
 use crate::spec::network::{NetworkMode, PortRange};
 use crate::spec::shared_spec::Shape;
-use crate::text_map::Labels;
+use crate::values::ids::{AgentId, Incarnation, Label};
+use crate::values::resources::{Capacity, DEFAULT_VM_MEMORY_BYTES, Resources};
+use crate::values::text_map::Labels;
 use crate::version::{HOST_DIRS_SINCE, TAGGED_FIELDS_SINCE, VOLUMES_SINCE};
 
 /// What an agent declares when it registers.

@@ -4,10 +4,10 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use crate::encoding::encode_into;
-use crate::ids::{AgentId, Label, SandboxId, Timestamp};
 use crate::image_name::{BlobDigest, ImageName};
 use crate::spec::named_template::{TemplateSpec, WarmRange};
-use crate::text_map::Labels;
+use crate::values::ids::{AgentId, Label, SandboxId, Timestamp};
+use crate::values::text_map::Labels;
 
 /// One run of a Dockerfile.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -7,8 +7,8 @@ use smol_str::SmolStr;
 use uuid::Uuid;
 
 use super::build::{Build, BuildResult};
-use crate::ids::Label;
 use crate::image_name::{BlobDigest, ImageContent, ImageName};
+use crate::values::ids::Label;
 
 /// An item of a namespace's catalog. Variants are append-only.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

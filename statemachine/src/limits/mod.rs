@@ -8,9 +8,9 @@ use std::path::Path;
 
 use smol_str::SmolStr;
 
+use crate::access::egress_rules::{EgressRules, is_network};
 pub use crate::access::{MAX_JOIN_TTL_NANOS, MAX_JOIN_USES};
 use crate::command::CreateSandbox;
-use crate::egress::{EgressRules, is_network};
 use crate::fleet::agent_spec::AgentSpec;
 use crate::job::JobNeeds;
 use crate::spec::lifecycle::{Check, Lifecycle};
@@ -18,7 +18,7 @@ use crate::spec::network::{Network, NetworkMode, PortRange};
 use crate::spec::options::SandboxOptions;
 use crate::spec::shared_spec::SharedSpec;
 use crate::spec::{RUNTIME_CLASS_LABEL, SandboxSpec};
-use crate::text_map::{Labels, TextMap};
+use crate::values::text_map::{Labels, TextMap};
 use crate::volume::HOME_PATH;
 
 /// The most environment variables of a sandbox.

@@ -23,10 +23,10 @@ pub(crate) use self::ports::{connect, connectable, network_on};
 use crate::context::{DecisionContext, Placement, StoreStatus};
 use crate::encoding::tags;
 use crate::fleet::capabilities::{Missing, MissingCapability};
-use crate::ids::AgentId;
-use crate::resources::Resources;
 use crate::spec::shared_spec::{Shape, SharedSpec};
 use crate::state::{Agent, Sandbox, State};
+use crate::values::ids::AgentId;
+use crate::values::resources::Resources;
 use crate::version::MISSING_CAPABILITY_SINCE;
 
 /// Why no agent had capacity: the number of agents ruled out for each reason.

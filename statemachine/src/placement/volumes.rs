@@ -1,9 +1,9 @@
 //! What a sandbox's volumes require of an agent.
 
 use crate::fleet::capabilities::Capabilities;
-use crate::ids::AgentId;
 use crate::spec::shared_spec::Shape;
 use crate::state::{Agent, State, Volume};
+use crate::values::ids::AgentId;
 use crate::volume::{MAX_PINNED_VOLUMES, SavedMemory, VolumeKind};
 
 pub(super) fn volumes<'a>(state: &'a State, shape: &Shape) -> impl Iterator<Item = &'a Volume> {

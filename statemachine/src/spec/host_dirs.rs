@@ -5,7 +5,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use crate::ids::Label;
+use crate::values::ids::Label;
 use crate::volume::check_path;
 
 /// A directory that an agent offers.

@@ -11,9 +11,9 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use crate::ids::{RequestId, SandboxName};
 use crate::spec::lifecycle::{Check, Lifecycle};
 use crate::spec::shared_spec::SharedSpec;
+use crate::values::ids::{RequestId, SandboxName};
 
 /// The label that sets the runtime class of a new sandbox with an image, and that carries the class to agents.
 pub const RUNTIME_CLASS_LABEL: &str = "runtime-class";

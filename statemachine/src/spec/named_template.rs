@@ -7,11 +7,11 @@ use smol_str::SmolStr;
 use uuid::Uuid;
 
 use crate::encoding::tags;
-use crate::ids::{Label, RequestId, Revision, SandboxName, Timestamp};
 use crate::spec::lifecycle::Lifecycle;
 use crate::spec::shared_spec::SharedSpec;
 use crate::spec::{FailurePolicy, Mode, SandboxSpec};
-use crate::text_map::Labels;
+use crate::values::ids::{Label, RequestId, Revision, SandboxName, Timestamp};
+use crate::values::text_map::Labels;
 use crate::volume::OwnedVolume;
 
 /// The name of a template, with its namespace.

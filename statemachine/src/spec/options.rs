@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
 
-use crate::egress::{EgressChange, EgressOptions, EgressRules, is_network};
+use crate::access::egress_rules::{EgressChange, EgressOptions, EgressRules, is_network};
 use crate::encoding::tags;
 use crate::image_name::ClusterImage;
 use crate::spec::host_dirs::HostMount;

@@ -6,16 +6,16 @@ use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
 
 use crate::access::Isolation;
-use crate::egress::EgressChange;
+use crate::access::egress_rules::EgressChange;
 use crate::encoding::tags;
-use crate::ids::{AgentId, Generation, Label, Revision, SandboxName, Timestamp};
 use crate::image_name::ClusterImage;
 use crate::job::JobNeeds;
-use crate::resources::Resources;
 use crate::spec::host_dirs::HostDirNeeds;
 use crate::spec::network::{Network, NetworkMode};
 use crate::spec::options::{ExpiryPolicy, IdleAction, OptionNeeds, SandboxOptions};
-use crate::text_map::{Labels, TextMap};
+use crate::values::ids::{AgentId, Generation, Label, Revision, SandboxName, Timestamp};
+use crate::values::resources::Resources;
+use crate::values::text_map::{Labels, TextMap};
 use crate::volume::{Mount, VolumeKind};
 
 /// What a sandbox runs, and where it may run: the part of a spec that equal sandboxes share in memory.

@@ -6,7 +6,7 @@ use imbl::OrdMap;
 use super::State;
 use super::digest::{KeptSum, RecordSum};
 use super::listing::ListIndex;
-use crate::ids::{Label, NameKey, SandboxId};
+use crate::values::ids::{Label, NameKey, SandboxId};
 
 /// The records are inconsistent, and therefore corrupt.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

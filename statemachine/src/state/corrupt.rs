@@ -1,7 +1,7 @@
 //! A test hook that makes a replica diverge. Release builds omit it.
 
 use super::State;
-use crate::ids::SandboxId;
+use crate::values::ids::SandboxId;
 
 impl State {
     /// Changes the first sandbox's record without updating digests or indexes, like a bit flip in memory. Returns its

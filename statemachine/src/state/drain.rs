@@ -5,10 +5,10 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{AgentStatus, Phase, Sandbox, State, Suspension, Volume};
 use crate::encoding::digest_of;
-use crate::ids::{AgentId, Digest, Timestamp};
 use crate::spec::FailurePolicy;
+use crate::state::{AgentStatus, Phase, Sandbox, State, Suspension, Volume};
+use crate::values::ids::{AgentId, Digest, Timestamp};
 
 /// The drain of an agent. It gets no new sandboxes. Those with AUTO_RECREATE, volumes or `keep_files` move as soon as other agents have
 /// capacity; the rest are waited for, or terminated at the deadline. The drain lasts until an uncordon or removal.

@@ -7,15 +7,15 @@ use imbl::{OrdMap, OrdSet};
 use sandkeeper_failpoints::{Bug, planted};
 use smallvec::SmallVec;
 
-use crate::ids::{AgentId, Generation, Revision, SandboxId, Timestamp};
 use crate::spec::SandboxSpec;
 use crate::status::wait::Need;
+use crate::values::ids::{AgentId, Generation, Revision, SandboxId, Timestamp};
 
 use super::bare::{Impossible, NameIndex, packed};
 use super::layers::LayerMarks;
 use super::listing::{ListIndex, Terms};
+use super::templates::warm::{WarmMark, warm_mark};
 use super::usage::Counted;
-use super::warm::{WarmMark, warm_mark};
 use super::{Agent, Held, Phase, Sandbox, State};
 
 /// A sandbox's index entries. The default has none.
@@ -369,7 +369,7 @@ impl State {
 
     fn index_ready(
         &mut self,
-        pool: &crate::ids::Label,
+        pool: &crate::values::ids::Label,
         agent: &AgentId,
         before: Option<u32>,
         after: Option<u32>,

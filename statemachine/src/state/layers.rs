@@ -5,9 +5,9 @@
 
 use imbl::{OrdMap, OrdSet};
 
-use super::{Phase, RootFiles, Sandbox, State};
 use crate::fleet::capabilities::Capabilities;
-use crate::ids::{AgentId, Generation, SandboxId};
+use crate::state::{Phase, RootFiles, Sandbox, State};
+use crate::values::ids::{AgentId, Generation, SandboxId};
 use crate::version::LAYERS_SINCE;
 
 /// Sandboxes by agent.

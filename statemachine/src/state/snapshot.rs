@@ -6,16 +6,16 @@
 use sandkeeper_failpoints::{Bug, planted};
 use serde::{Deserialize, Serialize};
 
-use crate::backups::Backups;
+use crate::cluster::backups::Backups;
+use crate::cluster::timeline::Timeline;
 use crate::encoding::{decode, encode_into};
-use crate::ids::{AgentId, Digest, Revision, StreamKey, Timestamp};
 use crate::state::digest::{KeptSum, RecordSum};
 use crate::state::{
     AccessRecord, Agent, CatalogRecord, Cluster, Drain, Impossible, Interner, Job, MeterRecord,
     NamedTemplate, RequestKey, RequestRecord, Sandbox, State, StreamAnswer, StreamClient, Volume,
     VolumeSnapshot, packed, store_digest,
 };
-use crate::timeline::Timeline;
+use crate::values::ids::{AgentId, Digest, Revision, StreamKey, Timestamp};
 use crate::version::CLUSTER_VERSION;
 
 /// Records per chunk: typically about a hundred kilobytes, and about 40 MiB with the largest commands and environments.

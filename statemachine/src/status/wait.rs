@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::resources::Resources;
+use crate::values::resources::Resources;
 
 /// The terms of a sandbox's wait. The default is a plain wait for capacity, and is not stored.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -5,7 +5,7 @@ use uuid::Uuid;
 
 use super::{Checkpoint, CopyFault, SnapshotName, VolumeId, VolumeKind, VolumeName};
 use crate::encoding::tags;
-use crate::ids::{AgentId, Label, RequestId, Timestamp};
+use crate::values::ids::{AgentId, Label, RequestId, Timestamp};
 
 /// A command about a volume, a snapshot or the store.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -200,7 +200,7 @@ pub struct Fork {
     pub stopped: Option<()>,
     /// Variables that it gets in addition to the source's. Unlike an update, this does not discard its memory.
     #[serde(with = "tags::ForkEnvs")]
-    pub envs: Option<crate::text_map::TextMap>,
+    pub envs: Option<crate::values::text_map::TextMap>,
     /// See [`crate::CreateSandbox::queue`].
     #[serde(with = "tags::QueueTimeout")]
     pub queue: Option<i64>,

@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use super::{Checkpoint, VolumeId};
-use crate::ids::{AgentId, Timestamp};
+use crate::values::ids::{AgentId, Timestamp};
 
 /// A checkpoint depends on an object that is missing from the store or corrupt.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

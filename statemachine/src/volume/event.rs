@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use super::{Checkpoint, CheckpointChange, SavedMemory, SnapshotName, VolumeId, VolumeName};
-use crate::ids::{AgentId, Generation, Label, Timestamp};
+use crate::values::ids::{AgentId, Generation, Label, Timestamp};
 
 /// The volume or snapshot that an event is about.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
 
 use super::rules::check_size;
-use crate::resources::DEFAULT_VM_MEMORY_BYTES;
+use crate::values::resources::DEFAULT_VM_MEMORY_BYTES;
 
 const MIB: u64 = 1 << 20;
 /// A guest with less memory does not boot.

@@ -25,7 +25,7 @@ pub use self::rules::{
 };
 pub(crate) use self::rules::{check_path, check_size, format_size, format_time};
 use crate::encoding::tags;
-use crate::ids::{Label, Timestamp};
+use crate::values::ids::{Label, Timestamp};
 
 /// Identifies a volume. Names are reused; ids are not.
 pub type VolumeId = Uuid;

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, UNIX_EPOCH};
 
-use crate::ids::Timestamp;
+use crate::values::ids::Timestamp;
 
 const MIB: u64 = 1 << 20;
 const GIB: u64 = 1 << 30;

@@ -2,12 +2,12 @@
 
 use crate::access::actor::Actor;
 use crate::access::{AccessCommand, EgressCommand, NewSecret, Principal, Role, SshCommand};
-use crate::backups::BackupChange;
+use crate::cluster::backups::BackupChange;
 use crate::command::{CatalogAction, Command, Request, SandboxRef};
 use crate::draft::Draft;
-use crate::ids::Label;
 use crate::rejection::Rejection;
 use crate::spec::named_template::TemplateAction;
+use crate::values::ids::Label;
 use crate::volume::VolumeCommand;
 
 /// Who may issue a command.

@@ -6,9 +6,9 @@ use crate::access::{AccessEvent, EgressAuthority, EgressCommand, EgressEvent, Ne
 use crate::context::DecisionContext;
 use crate::decide::Outcome;
 use crate::draft::{Cause, Draft};
-use crate::ids::Label;
 use crate::limits::{MAX_EARLIER_AUTHORITIES, MAX_SECRETS, MAX_SECRETS_OF_NAMESPACE, check_secret_labels};
 use crate::rejection::Rejection;
+use crate::values::ids::Label;
 
 impl Draft {
     pub(super) fn decide_egress(

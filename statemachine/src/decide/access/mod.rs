@@ -18,9 +18,9 @@ use crate::context::DecisionContext;
 use crate::decide::Outcome;
 use crate::draft::{Cause, Draft};
 use crate::event::{EventKind, Subject};
-use crate::ids::{Label, Timestamp};
 use crate::limits::{MAX_IDENTITY_BYTES, MAX_KEPT_TOKENS, MAX_REVOCATIONS};
 use crate::rejection::Rejection;
+use crate::values::ids::{Label, Timestamp};
 
 impl Draft {
     pub(super) fn decide_access(

@@ -7,11 +7,11 @@ use std::sync::Arc;
 use smol_str::SmolStr;
 
 use crate::access::EgressEvent;
+use crate::access::egress_rules::EgressRules;
 use crate::draft::Draft;
-use crate::egress::EgressRules;
-use crate::ids::Label;
 use crate::limits::{MAX_EGRESS_POLICIES, check_egress_policy};
 use crate::rejection::Rejection;
+use crate::values::ids::Label;
 
 /// An event with its reason. None: nothing changes.
 type Decided = Result<Option<(EgressEvent, String)>, Rejection>;

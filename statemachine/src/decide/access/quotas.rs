@@ -6,9 +6,9 @@ use crate::access::{AccessEvent, Quota, QuotaChange, RulesChange};
 use crate::command::{Command, SandboxRef};
 use crate::decide::Outcome;
 use crate::draft::{Cause, Draft};
-use crate::ids::Label;
 use crate::limits::MAX_QUOTAS;
 use crate::rejection::Rejection;
+use crate::values::ids::Label;
 use crate::version::TEAMS_SINCE;
 use crate::volume::{VolumeCommand, check_size};
 

@@ -6,7 +6,6 @@ use crate::access::{Amount, Amounts, SandboxRules};
 use crate::command::{CreateSandbox, Expiry};
 use crate::draft::Draft;
 use crate::event::{SandboxUpdate, TtlMode};
-use crate::ids::{Label, Timestamp};
 use crate::job::JobNeeds;
 use crate::limits::{
     MAX_CPU_MILLIS, MAX_DURATION_NANOS, MAX_LABEL_TEXT_BYTES, MAX_MEMORY_BYTES, MAX_WARM_INSTANCES, Violation,
@@ -15,6 +14,7 @@ use crate::rejection::Rejection;
 use crate::spec::shared_spec::RunLimit;
 use crate::spec::{RUNTIME_CLASS_LABEL, SandboxSpec};
 use crate::state::Sandbox;
+use crate::values::ids::{Label, Timestamp};
 use crate::volume::{MAX_VOLUME_BYTES, MIN_VOLUME_BYTES, OwnedVolume, VolumeKind};
 
 const SECOND: i64 = 1_000_000_000;

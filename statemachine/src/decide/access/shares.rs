@@ -2,7 +2,6 @@
 
 use crate::command::Command;
 use crate::draft::Draft;
-use crate::ids::Label;
 use crate::limits::{
     MAX_BATCH_CREATES, MAX_KEPT_BYTES, MAX_READY_SNAPSHOTS, MAX_STREAM_CLIENTS, MAX_WAITING,
     MAX_WAITING_SHAPES,
@@ -11,6 +10,7 @@ use crate::rejection::Rejection;
 use crate::spec::SandboxSpec;
 use crate::spec::shared_spec::Shape;
 use crate::state::Phase;
+use crate::values::ids::Label;
 use crate::version::REQUEST_BYTES_SINCE;
 use crate::volume::VolumeCommand;
 

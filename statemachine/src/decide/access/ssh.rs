@@ -8,10 +8,10 @@ use crate::access::{
 };
 use crate::decide::Outcome;
 use crate::draft::{Cause, Draft};
-use crate::ids::{Label, Timestamp};
 use crate::limits::{MAX_SSH_COMMENT_BYTES, MAX_SSH_KEYS, MAX_SSH_KEYS_PER_NAMESPACE, MAX_SSH_SIGNUPS};
 use crate::rejection::Rejection;
 use crate::state::State;
+use crate::values::ids::{Label, Timestamp};
 use crate::version::DERIVED_ACCESS_SINCE;
 
 /// The most expired keys that one add deletes. More than one, so that the table shrinks.

@@ -9,13 +9,13 @@ use crate::access::{
 };
 use crate::decide::Outcome;
 use crate::draft::{Cause, Draft};
-use crate::ids::{AgentId, Digest, Label, Timestamp};
 use crate::limits::{
     EXPIRED_TOKEN_RETENTION_NANOS, MAX_DURATION_NANOS, MAX_IDENTITY_BYTES, MAX_JOIN_TTL_NANOS, MAX_JOIN_USES,
     MAX_TOKENS, Violation,
 };
 use crate::rejection::Rejection;
 use crate::state::State;
+use crate::values::ids::{AgentId, Digest, Label, Timestamp};
 
 /// The most expired tokens that one create deletes. More than one, so that the table shrinks.
 const PRUNED_A_CREATE: usize = 8;

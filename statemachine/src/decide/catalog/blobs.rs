@@ -7,10 +7,10 @@ use uuid::Uuid;
 
 use crate::command::BlobAction;
 use crate::draft::{Cause, Draft};
-use crate::ids::Label;
 use crate::image::{BlobState, CatalogChange, Item, ItemKey, MAX_BLOB_BYTES, MAX_BLOBS, StoredBlob};
 use crate::image_name::BlobDigest;
 use crate::rejection::Rejection;
+use crate::values::ids::Label;
 
 impl Draft {
     /// May fail after it has added events.

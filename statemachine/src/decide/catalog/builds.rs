@@ -11,7 +11,6 @@ use crate::command::{CreateSandbox, NewBuild};
 use crate::context::{DecisionContext, Placement, Reservations};
 use crate::decide::jobs::one_off;
 use crate::draft::{Cause, Draft};
-use crate::ids::{AgentId, Label, SandboxName};
 use crate::image::{
     Build, BuildFailure, BuildProgress, CatalogChange, ImageContent, Item, ItemKey, repository_of,
 };
@@ -20,6 +19,7 @@ use crate::limits::{MAX_TEXT_BYTES, bounded};
 use crate::placement::{Shortage, shortage};
 use crate::rejection::Rejection;
 use crate::state::Phase;
+use crate::values::ids::{AgentId, Label, SandboxName};
 
 /// The specifications of all templates of a build. Its result must fit into one entry.
 const MAX_TEMPLATE_BYTES: usize = 256 * 1024;

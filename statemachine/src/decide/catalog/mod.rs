@@ -10,10 +10,10 @@ use crate::command::{CatalogAction, CatalogCommand};
 use crate::context::DecisionContext;
 use crate::decide::Outcome;
 use crate::draft::{Cause, Draft};
-use crate::ids::Label;
 use crate::image::{BuildFailure, CatalogChange, ImageContent, Item, ItemKey, MAX_BLOBS, MAX_CATALOG_BYTES};
 use crate::image_name::{BlobDigest, ClusterImage, ImageName};
 use crate::rejection::Rejection;
+use crate::values::ids::Label;
 
 /// One collection stops after about this many items and released blobs, so that it fits into an entry.
 const COLLECTED_AT_ONCE: usize = 1_000;

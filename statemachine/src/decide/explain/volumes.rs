@@ -1,9 +1,9 @@
 //! The parts of an explanation that concern volumes.
 
 use super::{Diagnosis, named};
-use crate::ids::{AgentId, Label};
 use crate::spec::FailurePolicy;
 use crate::state::{Sandbox, State, Volume};
+use crate::values::ids::{AgentId, Label};
 use crate::volume::VolumeKind;
 
 /// Explains a PENDING sandbox that only one agent can take. None if that is not what it waits for.

@@ -5,9 +5,9 @@ use crate::command::CreateSandbox;
 use crate::context::DecisionContext;
 use crate::decide::volumes::MachineCopy;
 use crate::draft::{Cause, Draft};
-use crate::ids::SandboxId;
 use crate::rejection::Rejection;
 use crate::state::NamedTemplate;
+use crate::values::ids::SandboxId;
 
 /// How long a pool waits for its snapshot before it boots instances, in nanoseconds.
 const POOL_WAIT: i64 = 120_000_000_000;

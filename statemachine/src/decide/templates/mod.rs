@@ -17,14 +17,14 @@ use crate::context::DecisionContext;
 use crate::decide::Outcome;
 use crate::draft::{Cause, Draft};
 use crate::event::{EventKind, Subject};
-use crate::ids::{RequestId, SandboxName};
 use crate::limits::{MAX_TEMPLATE_NAME_BYTES, MAX_TEMPLATES, MAX_WARM_INSTANCES, check_create};
 use crate::rejection::Rejection;
 use crate::spec::named_template::{
     TemplateAction, TemplateChange, TemplateCommand, TemplateEvent, TemplateName, TemplateSpec, WarmRange,
 };
 use crate::state::NamedTemplate;
-use crate::text_map::TextMap;
+use crate::values::ids::{RequestId, SandboxName};
+use crate::values::text_map::TextMap;
 use crate::volume::VolumeRequests;
 
 impl Draft {
@@ -200,7 +200,10 @@ impl Draft {
     ) -> Result<Arc<TemplateSpec>, Rejection> {
         let create = create_of(&spec, name.clone());
         check_create(&create).map_err(Rejection::Invalid)?;
-        super::command_size::check_command_version(&create.spec.template, self.state().cluster_version())?;
+        super::create::command_size::check_command_version(
+            &create.spec.template,
+            self.state().cluster_version(),
+        )?;
         let mut resolved = self.state().resolve_runtime_class(&create.spec, &create.labels)?;
         resolved.bind_host_mounts();
         self.confine(&mut resolved)?;

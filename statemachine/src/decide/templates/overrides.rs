@@ -2,14 +2,14 @@
 
 use crate::command::CreateSandbox;
 use crate::event::EnvChange;
-use crate::resources::Resources;
 use crate::spec::SandboxSpec;
 use crate::spec::lifecycle::Lifecycle;
 use crate::spec::named_template::FromTemplate;
 use crate::spec::network::{Network, NetworkMode};
 use crate::spec::options::SandboxOptions;
 use crate::spec::shared_spec::SharedSpec;
-use crate::text_map::TextMap;
+use crate::values::resources::Resources;
+use crate::values::text_map::TextMap;
 use crate::volume::{OwnedVolume, VolumeRequests};
 
 /// `base`, which has a template's settings, with everything that `create` sets.

@@ -5,7 +5,6 @@ use std::collections::BTreeSet;
 use super::create_of;
 use crate::context::DecisionContext;
 use crate::draft::{Cause, Draft};
-use crate::ids::{Label, SandboxName};
 use crate::limits::{
     MAX_ADOPTION_BYTES, MAX_HOUSEKEEPING_EVENTS, MAX_PLACEMENT_CHECKS, MAX_REASON_BYTES, bounded,
 };
@@ -15,7 +14,8 @@ use crate::spec::FailurePolicy;
 use crate::spec::named_template::{Backoff, Blocked, TemplateChange, TemplateName};
 use crate::spec::shared_spec::{TemplateOrigin, TemplateStart};
 use crate::state::{NamedTemplate, Phase, Readiness, Sandbox};
-use crate::text_map::Labels;
+use crate::values::ids::{Label, SandboxName};
+use crate::values::text_map::Labels;
 
 const SECOND: i64 = 1_000_000_000;
 /// The most instances of one template that start at the same time.

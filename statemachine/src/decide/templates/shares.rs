@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 
 use crate::draft::Draft;
-use crate::ids::Label;
 use crate::limits::{MAX_TEMPLATES, MAX_TEMPLATES_OF_NAMESPACE};
 use crate::rejection::Rejection;
 use crate::spec::named_template::{TemplateName, TemplateSpec};
+use crate::values::ids::Label;
 
 /// The specifications of one namespace's templates: 256 of the largest, or the most templates with 32 KiB each.
 const NAMESPACE_BYTES: u64 = 128 << 20;

@@ -6,9 +6,9 @@ use crate::context::DecisionContext;
 use crate::decide::Outcome;
 use crate::draft::{Cause, Draft};
 use crate::event::{EventKind, Subject};
-use crate::ids::Label;
 use crate::rejection::Rejection;
 use crate::state::{Phase, Volume};
+use crate::values::ids::Label;
 use crate::volume::{
     DEFAULT_VOLUME_BYTES, MAX_VOLUMES, SnapshotName, VolumeEvent, VolumeId, VolumeKind, VolumeName,
     VolumeSubject, check_size, format_size,

@@ -6,11 +6,11 @@ use sandkeeper_failpoints::{Bug, planted};
 
 use crate::context::DecisionContext;
 use crate::draft::{Cause, Draft};
-use crate::ids::SandboxName;
 use crate::limits::Violation;
 use crate::rejection::Rejection;
 use crate::spec::SandboxSpec;
 use crate::state::Sandbox;
+use crate::values::ids::SandboxName;
 use crate::volume::{
     HOME_PATH, MAX_MOUNTS, Mount, VolumeEvent, VolumeKind, VolumeName, VolumeRequests, check_path,
     machine_volume_bytes,

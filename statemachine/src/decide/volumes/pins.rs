@@ -3,9 +3,9 @@
 use crate::context::DecisionContext;
 use crate::decide::Outcome;
 use crate::draft::{Cause, Draft};
-use crate::ids::AgentId;
 use crate::rejection::Rejection;
 use crate::state::{Phase, Sandbox, Volume};
+use crate::values::ids::AgentId;
 use crate::volume::{CopyFault, FaultKind, VolumeEvent, VolumeName};
 
 impl Draft {

@@ -3,8 +3,8 @@
 use super::repairs::require_whole;
 use crate::decide::Outcome;
 use crate::draft::{Cause, Draft};
-use crate::ids::Label;
 use crate::rejection::Rejection;
+use crate::values::ids::Label;
 use crate::volume::{Checkpoint, CheckpointChange, SnapshotName, VolumeEvent, VolumeName};
 
 impl Draft {

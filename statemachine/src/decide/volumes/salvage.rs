@@ -6,9 +6,9 @@ use uuid::Uuid;
 use crate::context::DecisionContext;
 use crate::decide::Outcome;
 use crate::draft::{Cause, Draft};
-use crate::ids::{AgentId, MAX_LABEL_BYTES, Timestamp};
 use crate::rejection::Rejection;
 use crate::state::{CopyVerdict, Sandbox, Volume, VolumeSnapshot};
+use crate::values::ids::{AgentId, MAX_LABEL_BYTES, Timestamp};
 use crate::volume::{
     Checkpoint, LocalCopy, MAX_VOLUME_BYTES, MAX_VOLUME_SNAPSHOTS, MIN_VOLUME_BYTES, SnapshotEvent,
     SnapshotName, SnapshotOrigin, VolumeId, VolumeKind, VolumeName, checkpoint_key,

@@ -6,9 +6,9 @@ use crate::context::DecisionContext;
 use crate::decide::Outcome;
 use crate::draft::{Cause, Draft};
 use crate::event::{EventKind, Subject};
-use crate::ids::{AgentId, Label};
 use crate::rejection::Rejection;
 use crate::state::VolumeSnapshot;
+use crate::values::ids::{AgentId, Label};
 use crate::volume::{
     MAX_READY_CLONES, MAX_READY_SNAPSHOTS, MAX_VOLUME_SNAPSHOTS, SnapshotEvent, SnapshotName, SnapshotOrigin,
     VolumeName, VolumeSubject,

@@ -15,7 +15,7 @@ pub use terms::Facet;
 pub(super) use terms::Terms;
 
 use super::{Sandbox, State};
-use crate::ids::SandboxId;
+use crate::values::ids::SandboxId;
 
 /// The place of a sandbox in a list by start time. The newest sorts first, and equal times sort by id.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -7,9 +7,9 @@ use std::ops::Bound;
 use super::chunked::ChunkedSet;
 use super::terms::{Facet, IdKind, namespace_hash};
 use super::{Entry, StartPosition};
-use crate::ids::{AgentId, Label, SandboxId};
-use crate::state::merge::merged;
+use crate::state::collections::merge::merged;
 use crate::state::{Sandbox, State};
+use crate::values::ids::{AgentId, Label, SandboxId};
 
 /// The ids that meet a condition are sorted if they are at most this part of all. Otherwise a scan by id finds them
 /// often enough.

@@ -6,8 +6,8 @@ use std::time::UNIX_EPOCH;
 
 use smallvec::SmallVec;
 
-use crate::ids::{AgentId, Label, SandboxId};
 use crate::state::{Phase, Sandbox};
+use crate::values::ids::{AgentId, Label, SandboxId};
 
 /// Gateways record in this label when the owner got the sandbox, in RFC 3339.
 const STARTED_LABEL: &str = "sandkeeper/started-at";

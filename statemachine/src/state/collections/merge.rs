@@ -1,0 +1,18 @@
+//! Merges sorted iterators.
+
+use std::cmp::Reverse;
+use std::collections::BinaryHeap;
+
+/// The items of ascending iterators, in ascending order. Equal items are all kept.
+pub(in crate::state) fn merged<T: Ord, I: Iterator<Item = T>>(
+    streams: impl IntoIterator<Item = I>,
+) -> impl Iterator<Item = T> {
+    let mut streams: Vec<I> = streams.into_iter().collect();
+    let head = |(index, stream): (usize, &mut I)| Some(Reverse((stream.next()?, index)));
+    let mut heads: BinaryHeap<_> = streams.iter_mut().enumerate().filter_map(head).collect();
+    std::iter::from_fn(move || {
+        let Reverse((item, index)) = heads.pop()?;
+        heads.extend(head((index, &mut streams[index])));
+        Some(item)
+    })
+}

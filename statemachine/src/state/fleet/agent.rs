@@ -1,0 +1,112 @@
+//! An agent's record. Its allocated capacity is derived from the sandboxes' allocations.
+
+use std::sync::Arc;
+
+use imbl::OrdSet;
+use serde::{Deserialize, Serialize};
+
+use crate::encoding::{digest_of, tags};
+use crate::fleet::agent_spec::AgentSpec;
+use crate::fleet::pressure::Pressure;
+use crate::values::ids::{Digest, Revision, Timestamp};
+use crate::values::resources::{Capacity, Resources};
+
+/// The liveness of an agent.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum AgentStatus {
+    /// It is sending heartbeats.
+    Ready,
+    /// Its heartbeats have timed out.
+    Lost,
+}
+
+/// An agent.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Agent {
+    /// Its registration data.
+    pub spec: Arc<AgentSpec>,
+    /// Its liveness.
+    pub status: AgentStatus,
+    /// It gets no new sandboxes.
+    pub cordoned: bool,
+    /// A human-readable reason for its status.
+    pub reason: String,
+    /// When it became LOST, if it is.
+    pub lost_since: Option<Timestamp>,
+    /// It is LOST, and an operator has allowed recovery of its sandboxes even though many agents were lost with it.
+    pub recovery_resumed: bool,
+    /// What it has nearly run out of.
+    #[serde(with = "tags::Pressure")]
+    pub pressure: Option<Pressure>,
+    /// Set if it is LOST because its machine has reported an orderly shutdown, which is most likely a reboot.
+    #[serde(with = "tags::ShutDown")]
+    pub shut_down: Option<()>,
+    /// The revision of the last change to the fields above.
+    pub revision: Revision,
+    /// The sum of the unreleased allocations. Derived.
+    pub allocated: Capacity,
+    /// The host ports that they hold. Derived.
+    pub ports: OrdSet<u16>,
+    /// The number of its ALLOCATED and RUNNING sandboxes. Derived.
+    pub(crate) live: u64,
+}
+
+impl Agent {
+    /// The record without the fields that are derived from sandboxes.
+    pub(crate) fn without_derived(self) -> Self {
+        Self { allocated: Capacity::default(), ports: OrdSet::new(), live: 0, ..self }
+    }
+
+    /// Its free capacity.
+    pub fn free(&self) -> Capacity {
+        self.spec.capacity.left(self.allocated)
+    }
+
+    /// What one allocation for these resources takes.
+    pub(crate) fn allocation_of(&self, resources: Resources) -> Capacity {
+        Capacity::of(self.spec.taken_by(resources))
+    }
+
+    /// Whether it may get new sandboxes.
+    pub fn schedulable(&self) -> bool {
+        self.status == AgentStatus::Ready && !self.cordoned && self.pressure.is_none()
+    }
+
+    /// Whether it is READY and holds no allocation.
+    pub(crate) fn is_vacant(&self) -> bool {
+        self.status == AgentStatus::Ready && self.allocated.slots == 0
+    }
+
+    /// Marks it READY, and clears the record of its loss.
+    pub(crate) fn return_to_ready(&mut self) {
+        self.status = AgentStatus::Ready;
+        self.lost_since = None;
+        self.shut_down = None;
+        self.recovery_resumed = false;
+    }
+
+    /// Whether it is LOST and has sandboxes that are not marked LOST yet.
+    pub(crate) fn is_unsettled(&self) -> bool {
+        self.status == AgentStatus::Lost && self.live > 0
+    }
+
+    /// Its load in 65,536ths: the highest utilization among slots, CPU and memory. Ranking by slots alone would put
+    /// agents with a few large sandboxes first, and every create would check them in vain.
+    pub(crate) fn load(&self) -> u32 {
+        let taken = self.allocated;
+        let all = self.spec.capacity;
+        let share = |taken: u64, all: u64| (taken << 16) / all.max(1);
+        let memory = share(taken.memory_bytes >> 20, all.memory_bytes >> 20);
+        let most = share(taken.slots, all.slots).max(share(taken.cpu_millis, all.cpu_millis)).max(memory);
+        u32::try_from(most).unwrap_or(u32::MAX)
+    }
+
+    pub(crate) fn digest(&self) -> Digest {
+        let loss = (self.lost_since, self.recovery_resumed);
+        let fixed = ("agent", &self.spec, self.status, self.cordoned, &self.reason, loss, self.revision);
+        if self.shut_down.is_some() {
+            return digest_of(&(fixed, self.pressure, "shut down"));
+        }
+        self.pressure.map_or_else(|| digest_of(&fixed), |pressure| digest_of(&(fixed, pressure)))
+    }
+}

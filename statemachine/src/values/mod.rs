@@ -1,0 +1,5 @@
+//! The plain values that all other modules build on: identifiers, amounts and string maps.
+
+pub(crate) mod ids;
+pub(crate) mod resources;
+pub(crate) mod text_map;
