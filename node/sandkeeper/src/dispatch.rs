@@ -23,14 +23,15 @@ use crate::cmd::events::{history, watch};
 use crate::cmd::fleet::{agents, capacity};
 use crate::cmd::namespace::{self, quota, usage};
 use crate::cmd::sandbox::{create, explain, fork, get, list, reset, start, stop, terminate, update, wait};
-use crate::cmd::version_check::{
+use crate::cmd::support::version_check::{
     explain_no_access_service, explain_no_egress, explain_no_ssh_keys, explain_no_tasks,
     explain_no_templates, explain_unimplemented,
 };
 use crate::cmd::workload::{
     activity, attach, cp, exec, files, logs, port_forward, preview, process, run, stats,
 };
-use crate::cmd::{bench, cluster, completion, egress, image, inspect, judge, template, version, volume};
+use crate::cmd::shell::{completion, man, version};
+use crate::cmd::{bench, cluster, egress, image, inspect, judge, template, volume};
 use crate::terminal;
 
 /// Parses the command line, runs the subcommand and returns the exit code.
@@ -94,7 +95,7 @@ fn dispatch(Cli { globals, command }: Cli) -> Result<(), CliError> {
         Command::Login(args) => run_briefly(login::run(args, globals)),
         Command::Version(args) => run_briefly(version::run(&args, globals)),
         Command::Completion(args) => completion::run(&args, Cli::command()),
-        Command::Man(args) => crate::cmd::man::run(&args, cli::command()),
+        Command::Man(args) => man::run(&args, cli::command()),
         Command::Server(args) => {
             let threads = sandkeeper_control::worker_threads();
             let runtime = runtime_builder().worker_threads(threads).build()?;

@@ -54,7 +54,7 @@ const MEANINGFUL_WHEN_EMPTY: [&str; 6] = [
 ];
 
 /// What `--version` prints. `-V` prints only the product's version.
-static LONG_VERSION: LazyLock<String> = LazyLock::new(cmd::version::long);
+static LONG_VERSION: LazyLock<String> = LazyLock::new(cmd::shell::version::long);
 
 /// The command tree, with ignored global options hidden.
 pub fn command() -> clap::Command {
@@ -179,9 +179,9 @@ pub enum Command {
     Doctor(cmd::doctor::DoctorArgs),
     Inspect(cmd::inspect::InspectArgs),
     Bench(cmd::bench::BenchArgs),
-    Completion(cmd::completion::CompletionArgs),
-    Man(cmd::man::ManArgs),
-    Version(cmd::version::VersionArgs),
+    Completion(cmd::shell::completion::CompletionArgs),
+    Man(cmd::shell::man::ManArgs),
+    Version(cmd::shell::version::VersionArgs),
 }
 
 #[cfg(test)]

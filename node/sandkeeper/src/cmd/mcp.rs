@@ -13,7 +13,7 @@ use sandkeeper_client::v1;
 use sandkeeper_egress_rules::HeaderRule;
 use sandkeeper_mcp::{Config, serve_stdio};
 
-use super::version_check::{explain_no_access_service, explain_no_templates};
+use crate::cmd::support::version_check::{explain_no_access_service, explain_no_templates};
 
 /// Offer sandboxes to an AI model, as a Model Context Protocol server on standard input and output
 ///

@@ -16,7 +16,7 @@ use sandkeeper_cli_base::output::{Output, warning};
 use sandkeeper_cli_base::{parse, roles};
 use sandkeeper_client::{ClientError, Code, v1};
 
-use crate::cmd::prompt;
+use crate::cmd::support::prompt;
 
 const DEFAULT_NAME: &str = "default";
 const MAX_NAME: usize = 63;

@@ -19,7 +19,7 @@ use sandkeeper_cli_base::context::Context;
 use sandkeeper_cli_base::error::CliError;
 use sandkeeper_cli_base::output::with_progress;
 
-use super::version_check::explain_no_access_service;
+use crate::cmd::support::version_check::explain_no_access_service;
 
 /// A new node must catch up before it can vote.
 const MEMBERSHIP_DEADLINE: Duration = Duration::from_mins(2);

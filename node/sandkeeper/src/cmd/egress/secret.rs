@@ -15,7 +15,7 @@ use sandkeeper_client::v1;
 use sandkeeper_egress_rules::{check_secret_name, check_secret_value};
 
 use super::secrets_key;
-use crate::cmd::prompt;
+use crate::cmd::support::prompt;
 use crate::cmd::spec::egress::CONFIRMATION_DEADLINE;
 use crate::cmd::target::RequestId;
 

@@ -19,7 +19,7 @@ use tokio::fs::File;
 use tokio::io::AsyncWriteExt as _;
 
 use super::documents::{self, Descriptor, Document, MAX_DOCUMENT_BYTES};
-use crate::cmd::destination::Destination;
+use crate::cmd::support::destination::Destination;
 
 /// The block size of tar.
 const BLOCK: usize = 512;

@@ -19,7 +19,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::time::sleep;
 
 use crate::cmd::target::{by_id, named};
-use crate::cmd::version_check::explain_no_tasks;
+use crate::cmd::support::version_check::explain_no_tasks;
 
 /// The most bytes that are read from a connection at once.
 const CHUNK: usize = 64 * 1024;

@@ -20,7 +20,7 @@ use serde::Serialize;
 use tokio::io::AsyncWriteExt as _;
 
 pub use self::stored::list;
-use crate::cmd::destination::Destination;
+use crate::cmd::support::destination::Destination;
 
 /// A backup's summary, for table and JSON output.
 #[derive(Serialize)]

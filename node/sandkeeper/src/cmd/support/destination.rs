@@ -13,7 +13,7 @@ use tempfile::NamedTempFile;
 const STDOUT: [&str; 4] = ["-", "/dev/stdout", "/dev/fd/1", "/proc/self/fd/1"];
 
 /// The destination of a download.
-pub(super) enum Destination {
+pub enum Destination {
     NewFile(PathBuf),
     Pipe(PathBuf),
     Stdout,
@@ -21,7 +21,7 @@ pub(super) enum Destination {
 
 impl Destination {
     /// `what` names the content in errors.
-    pub(super) fn of(path: &Path, what: &str) -> Result<Self, CliError> {
+    pub fn of(path: &Path, what: &str) -> Result<Self, CliError> {
         let refused = |why: &str| Err(CliError::Usage(format!("cannot write {what}: {why}")));
         if STDOUT.iter().any(|name| path == Path::new(name)) {
             if io::stdout().is_terminal() {
@@ -36,12 +36,12 @@ impl Destination {
         }
     }
 
-    pub(super) fn is_stream(&self) -> bool {
+    pub fn is_stream(&self) -> bool {
         !matches!(self, Self::NewFile(_))
     }
 
     /// A file for the download: next to a new file, or else a private one in `TMPDIR`. Dropping it removes it.
-    pub(super) fn temporary_file(&self) -> Result<NamedTempFile> {
+    pub fn temporary_file(&self) -> Result<NamedTempFile> {
         let Self::NewFile(file) = self else {
             return NamedTempFile::new().context("cannot create a temporary file; TMPDIR sets the directory");
         };
@@ -53,7 +53,7 @@ impl Destination {
     }
 
     /// Renames or copies the verified download. Blocks. A reader that exits early is an error, as the data is lost.
-    pub(super) fn deliver(self, part: NamedTempFile, what: &str) -> Result<()> {
+    pub fn deliver(self, part: NamedTempFile, what: &str) -> Result<()> {
         let failed = |path: &Path| format!("cannot write {what} to {}", path.display());
         match self {
             Self::NewFile(file) => {
