@@ -10,7 +10,7 @@ use sandkeeper_client::{ClientError, Code, Reason, Retry, UploadError, text};
 use sandkeeper_transport::status::code_of;
 use serde::Serialize;
 
-use crate::audit;
+use crate::telemetry::audit;
 
 /// The longest name of a field in an error. A caller chooses the names of unknown fields and the keys of maps.
 const MAX_FIELD_BYTES: usize = 200;

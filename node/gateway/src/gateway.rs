@@ -13,15 +13,15 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use crate::admission::Capacity;
-use crate::audit;
 use crate::cache::Cache;
 use crate::config::Config;
 use crate::error::ApiError;
-use crate::identities::Identities;
-use crate::lookups::Lookups;
-use crate::metrics::Metrics;
-use crate::signing::{Issuer, SigningKey};
+use crate::telemetry::audit;
+use crate::telemetry::metrics::Metrics;
 use crate::template_id::template_id;
+use crate::tokens::identities::Identities;
+use crate::tokens::lookups::Lookups;
+use crate::tokens::signing::{Issuer, SigningKey};
 
 /// For how many sandboxes [`Known`] is cached. A full cache is emptied.
 const CACHED_SANDBOXES: usize = 65_536;

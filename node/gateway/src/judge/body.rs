@@ -14,7 +14,7 @@ use super::response::Job;
 use crate::admission::Admission;
 use crate::config::Config;
 use crate::error::ApiError;
-use crate::extract::{Json, MAX_BODY_BYTES, count_values, parse_json, read_body_within};
+use crate::request::extract::{Json, MAX_BODY_BYTES, count_values, parse_json, read_body_within};
 
 /// A body may take one in this many bytes of the gateway's memory, so that it fits twice into a namespace's share.
 const MEMORY_PER_BODY: usize = 5;

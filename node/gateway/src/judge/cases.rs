@@ -7,7 +7,7 @@ use serde::Deserialize;
 
 use super::values::{self, ByteSize, JobCommand, JobData};
 use crate::error::ApiError;
-use crate::extract::Seconds;
+use crate::request::extract::Seconds;
 
 /// Runs once, before the command, which sees the files that it leaves.
 #[derive(Deserialize)]

@@ -22,10 +22,10 @@ use self::request::JobRequest;
 use self::request::with_own_field_names;
 use self::response::{Job, JobList, JobQueue};
 use crate::admission::Admission;
-use crate::auth::Caller;
 use crate::error::ApiError;
-use crate::extract::{IdempotencyKey, Json, Path, Query};
 use crate::gateway::Gateway;
+use crate::request::auth::Caller;
+use crate::request::extract::{IdempotencyKey, Json, Path, Query};
 use crate::rest::operation::{Operation, operations};
 
 pub(crate) fn routes() -> Vec<Operation> {

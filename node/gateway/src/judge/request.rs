@@ -9,7 +9,7 @@ use serde::Deserialize;
 use super::cases::{CaseGroup, Comparison, JobCase, JobCompile, JobProgram};
 use super::values::{self, ByteSize, JobCommand, JobData};
 use crate::error::ApiError;
-use crate::extract::Seconds;
+use crate::request::extract::Seconds;
 use crate::rest::{Egress, SandboxOptions};
 
 /// The fields of the gRPC request whose names differ in JSON, apart from their prefix.

@@ -8,7 +8,7 @@ use base64::engine::general_purpose::STANDARD;
 use sandkeeper_client::{Bytes, v1};
 use serde::{Serialize, Serializer};
 
-use crate::extract::Seconds;
+use crate::request::extract::Seconds;
 
 /// The output and the measurements of a command.
 #[derive(Serialize)]

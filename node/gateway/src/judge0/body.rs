@@ -8,8 +8,8 @@ use serde_json::{Map, Value};
 use super::call::Call;
 use super::error::Error;
 use crate::admission::Admission;
-use crate::auth::header;
-use crate::extract::{count_values, parse_json, read_body_within};
+use crate::request::auth::header;
+use crate::request::extract::{count_values, parse_json, read_body_within};
 
 pub(super) const MAX_BYTES: usize = 16 << 20;
 /// A parsed value takes many times the memory of its text.

@@ -12,10 +12,10 @@ use super::error::Error;
 use super::scratch::Scratch;
 use super::view::View;
 use crate::admission::{Admission, claim_of};
-use crate::auth::{Caller, header, presented_token};
 use crate::config::Judge0Config;
 use crate::error::ApiError;
 use crate::gateway::Gateway;
+use crate::request::auth::{Caller, header, presented_token};
 
 const TOKEN: &str = "X-Auth-Token";
 /// Applications for hosted Judge0 send their token in this.

@@ -28,7 +28,7 @@ use super::view::View;
 use crate::admission::{Admission, claim_of};
 use crate::config::CallbackHost;
 use crate::gateway::Gateway;
-use crate::signing::Issuer;
+use crate::tokens::signing::Issuer;
 
 pub(super) const TRIES: u32 = 3;
 /// The deadline of each try.

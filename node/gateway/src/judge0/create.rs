@@ -20,8 +20,8 @@ use super::error::Error;
 use super::submissions::check_batch_size;
 use super::{body, job};
 use crate::error::ApiError;
-use crate::extract::IdempotencyKey;
 use crate::judge::wait::until_finished;
+use crate::request::extract::IdempotencyKey;
 
 pub(super) async fn one(
     mut call: Call,

@@ -10,7 +10,7 @@ use super::call::Call;
 use super::edition::Program;
 use super::error::Error;
 use super::{archive, callbacks, status, submissions};
-use crate::extract::Path;
+use crate::request::extract::Path;
 
 /// The queue is limited by the bytes of its jobs. This many small submissions fit into a namespace's share.
 const NOMINAL_QUEUE_SIZE: u32 = 3500;

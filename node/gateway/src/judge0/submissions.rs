@@ -10,7 +10,7 @@ use super::call::Call;
 use super::error::Error;
 use super::status::Status;
 use super::view::View;
-use crate::extract::Path;
+use crate::request::extract::Path;
 
 pub(super) const MAX_BATCH: usize = 20;
 const DEFAULT_PER_PAGE: u32 = 20;

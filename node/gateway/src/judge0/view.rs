@@ -11,7 +11,7 @@ use super::attachment::Attachment;
 use super::error::Error;
 use super::scratch::Scratch;
 use super::status::{self, Status};
-use crate::extract::Seconds;
+use crate::request::extract::Seconds;
 
 const DEFAULT_FIELDS: &str = "stdout,time,memory,stderr,token,compile_output,message,status";
 /// The attributes that every job has inline.

@@ -13,13 +13,13 @@ use super::credentials::{CLUSTER_TOKEN_PREFIXES, Credentials, LINK_PARAMETER, TO
 use super::local_host::PREVIEW_HOST_LABEL;
 use super::sharing;
 use crate::admission::claim_of;
-use crate::audit;
-use crate::auth::{Caller, verify_issued};
 use crate::cache::Cache;
 use crate::error::ApiError;
 use crate::gateway::Gateway;
-use crate::host::{Addressed, INTERPRETER_PORT};
-use crate::signing::{Issuer, Purpose};
+use crate::request::auth::{Caller, verify_issued};
+use crate::request::host::{Addressed, INTERPRETER_PORT};
+use crate::telemetry::audit;
+use crate::tokens::signing::{Issuer, Purpose};
 
 /// The label that lists a sandbox's public ports, such as `3000,8080`.
 const PUBLIC_PORTS_LABEL: &str = "sandkeeper/public-ports";

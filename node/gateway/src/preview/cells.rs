@@ -9,7 +9,7 @@ use serde::Deserialize;
 use tokio::sync::mpsc;
 
 use crate::error::ApiError;
-use crate::extract::read_body_within;
+use crate::request::extract::read_body_within;
 
 /// A larger request, or line of a response, passes without being read.
 const MAX_JSON_BYTES: usize = 1 << 20;

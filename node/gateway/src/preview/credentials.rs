@@ -8,8 +8,8 @@ use sandkeeper_client::text::E2B_KEY_PREFIX;
 
 use super::headers::{self, COOKIE_NAME, Origin};
 use super::sharing::Sender;
-use crate::auth::{API_KEY, bearer_token, header};
 use crate::error::ApiError;
+use crate::request::auth::{API_KEY, bearer_token, header};
 
 /// The header for a preview token, as E2B names it.
 pub(crate) const TOKEN_HEADER: &str = "e2b-traffic-access-token";

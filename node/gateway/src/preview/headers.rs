@@ -13,9 +13,9 @@ use axum::http::uri::Authority;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, Version};
 use hyper::upgrade::OnUpgrade;
 
-use crate::auth::header;
 use crate::error::ApiError;
-use crate::host::{SANDBOX_ID_HEADER, SANDBOX_PORT_HEADER};
+use crate::request::auth::header;
+use crate::request::host::{SANDBOX_ID_HEADER, SANDBOX_PORT_HEADER};
 
 /// The cookie that holds a preview token. Over HTTPS it has the prefix `__Host-`.
 pub(super) const COOKIE_NAME: &str = "sandkeeper_preview";

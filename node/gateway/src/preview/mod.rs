@@ -34,10 +34,10 @@ use self::pool::{Pool, Pools};
 use self::sharing::Sender;
 use crate::config::Config;
 use crate::error::ApiError;
-use crate::extract::read_body_within;
 use crate::gateway::Gateway;
-use crate::host::{Addressed, INTERPRETER_PORT};
-use crate::unbuffered::UNBUFFERED;
+use crate::request::extract::read_body_within;
+use crate::request::host::{Addressed, INTERPRETER_PORT};
+use crate::transfer::UNBUFFERED;
 
 /// A form that is posted here opens a preview as its link does, without a token in any URL.
 const SIGN_IN_PATH: &str = "/.sandkeeper/sign-in";

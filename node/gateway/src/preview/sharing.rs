@@ -10,7 +10,7 @@ use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode};
 use axum::response::{IntoResponse, Response};
 use url::{Origin, Url};
 
-use crate::auth::header;
+use crate::request::auth::header;
 
 /// The label that lists the origins, such as `https://app.example.com,http://localhost:3000`.
 pub(super) const LABEL: &str = "sandkeeper/preview-origins";

@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 
 use super::error::RegistryError;
 use super::request::{Call, Login, images, is_repository};
-use crate::extract::{Json, parse_query};
+use crate::request::extract::{Json, parse_query};
 
 #[derive(Deserialize)]
 struct Page {

@@ -11,7 +11,7 @@ use serde::de::IgnoredAny;
 use super::error::RegistryError;
 use super::request::{CONTENT_DIGEST, Call, checked};
 use crate::error::ApiError;
-use crate::extract::read_body_within;
+use crate::request::extract::read_body_within;
 use crate::transfer::OPAQUE;
 
 /// The cluster's limit.

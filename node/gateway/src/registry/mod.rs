@@ -18,8 +18,8 @@ use sandkeeper_client::Reason;
 use self::error::RegistryError;
 use self::request::Login;
 use crate::error::ApiError;
-use crate::extract::Json;
 use crate::gateway::Gateway;
+use crate::request::extract::Json;
 
 /// The routes for the URIs that [`routable`] returns.
 pub(crate) fn routes() -> Router<Gateway> {

@@ -11,10 +11,10 @@ use serde::de::DeserializeOwned;
 
 use super::error::RegistryError;
 use crate::admission::{Admission, claim_of};
-use crate::auth::{Caller, basic_token, presented_token};
 use crate::error::ApiError;
-use crate::extract::{Path, parse_query};
 use crate::gateway::Gateway;
+use crate::request::auth::{Caller, basic_token, presented_token};
+use crate::request::extract::{Path, parse_query};
 
 pub(super) const CONTENT_DIGEST: &str = "docker-content-digest";
 const MAX_NAME_BYTES: usize = 255;

@@ -14,7 +14,7 @@ use uuid::Uuid;
 
 use super::error::RegistryError;
 use super::request::{Call, checked};
-use crate::auth::header;
+use crate::request::auth::header;
 use crate::transfer::{Content, content, declared_size, upload_blob};
 
 /// Keeps the URL well below the limit of a request's head.

@@ -7,10 +7,10 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use uuid::Uuid;
 
-use crate::auth::Caller;
 use crate::error::ApiError;
-use crate::extract::{IDEMPOTENCY_KEY, parse_query};
 use crate::gateway::Gateway;
+use crate::request::auth::Caller;
+use crate::request::extract::{IDEMPOTENCY_KEY, parse_query};
 
 #[derive(Deserialize)]
 #[cfg_attr(test, derive(utoipa::IntoParams))]

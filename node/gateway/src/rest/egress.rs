@@ -6,11 +6,11 @@ use serde::{Deserialize, Serialize};
 use super::call::Call;
 #[cfg(test)]
 use super::call::Namespace;
+use super::json::spec::Egress;
+use super::json::values::{Time, all, enumeration};
 use super::operation::{Operation, operations};
-use super::spec::Egress;
-use super::values::{Time, all, enumeration};
 use crate::error::ApiError;
-use crate::extract::{Json, Path};
+use crate::request::extract::{Json, Path};
 
 pub(super) fn routes() -> Vec<Operation> {
     operations![list_egress_policies, set_egress_policy, delete_egress_policy, get_egress_log]

@@ -10,14 +10,14 @@ use serde::{Deserialize, Serialize};
 use super::call::Call;
 #[cfg(test)]
 use super::call::Namespace;
+use super::json::values::{Time, all, items, lower_case};
 use super::operation::{Operation, operations};
 use super::sse::{LAST_EVENT_ID, respond, with_json};
-use super::values::{Time, all, items, lower_case};
 use crate::error::ApiError;
 #[cfg(test)]
 use crate::error::ErrorBody;
-use crate::extract::{Json, Path};
 use crate::gateway::Gateway;
+use crate::request::extract::{Json, Path};
 
 const TYPE_PREFIX: &str = "EVENT_TYPE_";
 

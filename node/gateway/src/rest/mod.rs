@@ -4,43 +4,28 @@
 
 #![allow(unused_qualifications, reason = "`utoipa::path` generates them for its parameters")]
 
-mod activity;
-mod blobs;
-mod builds;
 mod call;
 mod cluster;
-mod commands;
 mod egress;
 mod events;
-mod files;
-mod fleet;
 mod images;
-mod inspect;
-mod lifecycle;
+mod json;
 mod namespaces;
 #[cfg(test)]
 mod openapi;
 pub(crate) mod operation;
-mod options;
-mod output;
-mod previews;
-mod processes;
-mod quotas;
-mod sandbox;
 mod sandboxes;
 mod secrets;
-mod spec;
 mod sse;
+mod tasks;
 mod templates;
-mod tokens;
-mod values;
 mod volumes;
 
 use axum::Router;
 
-pub(crate) use self::options::SandboxOptions;
-pub(crate) use self::spec::Egress;
-pub(crate) use self::values::Time;
+pub(crate) use self::json::options::SandboxOptions;
+pub(crate) use self::json::spec::Egress;
+pub(crate) use self::json::values::Time;
 use crate::gateway::Gateway;
 use crate::rest::operation::Operation;
 
@@ -52,25 +37,25 @@ pub(crate) fn routes(others: Vec<Operation>) -> Router<Gateway> {
 fn operations(others: Vec<Operation>) -> Vec<Operation> {
     [
         sandboxes::routes(),
-        lifecycle::routes(),
-        inspect::routes(),
-        activity::routes(),
-        tokens::routes(),
-        previews::routes(),
-        commands::routes(),
-        processes::routes(),
-        files::routes(),
+        sandboxes::lifecycle::routes(),
+        sandboxes::inspect::routes(),
+        sandboxes::activity::routes(),
+        cluster::tokens::routes(),
+        sandboxes::previews::routes(),
+        tasks::commands::routes(),
+        tasks::processes::routes(),
+        tasks::files::routes(),
         volumes::routes(),
         templates::routes(),
         secrets::routes(),
         egress::routes(),
-        blobs::routes(),
+        images::blobs::routes(),
         images::routes(),
-        builds::routes(),
+        images::builds::routes(),
         events::routes(),
         namespaces::routes(),
-        quotas::routes(),
-        fleet::routes(),
+        namespaces::quotas::routes(),
+        cluster::fleet::routes(),
         cluster::routes(),
         others,
     ]

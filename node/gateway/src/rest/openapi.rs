@@ -10,7 +10,7 @@ use utoipa::openapi::OpenApi;
 use utoipa_axum::router::OpenApiRouter;
 
 use crate::error::ErrorBody;
-use crate::extract::MAX_BODY_BYTES;
+use crate::request::extract::MAX_BODY_BYTES;
 
 /// The errors of every operation: the status, the name of the response, and its description.
 const ERRORS: [(&str, &str, &str); 8] = [

@@ -9,10 +9,10 @@ use super::call::Call;
 #[cfg(test)]
 use super::call::Namespace;
 use super::egress::EgressChange;
+use super::json::values::{Time, all};
 use super::operation::{Operation, operations};
-use super::values::{Time, all};
 use crate::error::ApiError;
-use crate::extract::{IdempotencyKey, Json, Path};
+use crate::request::extract::{IdempotencyKey, Json, Path};
 
 pub(super) fn routes() -> Vec<Operation> {
     operations![list_secrets, set_secret, delete_secret]

@@ -11,7 +11,7 @@ use serde::Serialize;
 
 use crate::error::{ApiError, ErrorBody};
 use crate::gateway::Gateway;
-use crate::unbuffered::UNBUFFERED;
+use crate::transfer::UNBUFFERED;
 
 pub(super) const LAST_EVENT_ID: &str = "Last-Event-ID";
 

@@ -7,11 +7,11 @@ use serde::{Deserialize, Serialize};
 use super::call::Call;
 #[cfg(test)]
 use super::call::Namespace;
+use super::json::spec::SandboxSpec;
+use super::json::values::{Time, all, mask};
 use super::operation::{Operation, operations};
-use super::spec::SandboxSpec;
-use super::values::{Time, all, mask};
 use crate::error::ApiError;
-use crate::extract::{IdempotencyKey, Json, Path};
+use crate::request::extract::{IdempotencyKey, Json, Path};
 
 pub(super) fn routes() -> Vec<Operation> {
     operations![

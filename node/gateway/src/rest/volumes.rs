@@ -7,10 +7,10 @@ use serde::{Deserialize, Serialize};
 #[cfg(test)]
 use super::call::Namespace;
 use super::call::{Call, PageQuery};
+use super::json::values::{Time, all, enumeration};
 use super::operation::{Operation, operations};
-use super::values::{Time, all, enumeration};
 use crate::error::ApiError;
-use crate::extract::{IdempotencyKey, Json, Path};
+use crate::request::extract::{IdempotencyKey, Json, Path};
 
 pub(super) fn routes() -> Vec<Operation> {
     operations![

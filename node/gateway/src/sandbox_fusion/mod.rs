@@ -18,11 +18,11 @@ use serde_json::json;
 
 use self::request::RunCode;
 use crate::admission::{Admission, claim_of};
-use crate::auth::{Caller, basic_token, presented_token};
 use crate::error::ApiError;
-use crate::extract::{count_values, parse_json, read_body_within};
 use crate::gateway::Gateway;
 use crate::judge::wait::until_finished;
+use crate::request::auth::{Caller, basic_token, presented_token};
+use crate::request::extract::{count_values, parse_json, read_body_within};
 
 /// Tests of competitive problems have inputs of many megabytes.
 const MAX_BODY_BYTES: usize = 64 << 20;

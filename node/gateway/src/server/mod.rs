@@ -1,9 +1,12 @@
 //! The HTTP listener: HTTP/1.1 with upgrades, HTTP/2, TLS and graceful shutdown.
 
 mod connections;
+mod monitor;
 mod request_body;
 mod request_head;
+mod router;
 mod socket;
+mod unread_body;
 
 use std::convert::Infallible;
 use std::net::SocketAddr;
@@ -30,11 +33,12 @@ use tokio_util::sync::CancellationToken;
 
 pub(crate) use self::connections::client_of;
 use self::connections::{Connection, Connections, FIRST_REQUEST_TIMEOUT};
+pub use self::monitor::Monitor;
 use self::request_head::Explained;
+use self::router::{HEALTH_PATH, Routes, holding};
 use self::socket::{Accepted, Socket};
 use crate::error::ApiError;
 use crate::gateway::Gateway;
-use crate::router::{HEALTH_PATH, Routes, holding};
 
 /// For this many connections, one more is accepted beyond the limit, only to tell its client about that limit.
 const CONNECTIONS_PER_REFUSAL: usize = 16;

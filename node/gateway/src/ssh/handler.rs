@@ -22,7 +22,7 @@ use super::local::{self, Destination};
 use super::logins::{Logins, Registration, acceptable};
 use super::messages::plain;
 use super::user::User;
-use crate::metrics::SshLogin;
+use crate::telemetry::metrics::SshLogin;
 
 /// The most failed attempts to log in on one connection, and the most keys that it may offer.
 pub(super) const ATTEMPTS: usize = 12;

@@ -31,7 +31,7 @@ use tokio::time::sleep;
 pub use self::config::{HostKey, HostKeyError, SshConfig};
 use self::logins::Logins;
 use crate::gateway::Gateway;
-use crate::metrics::SshLogin;
+use crate::telemetry::metrics::SshLogin;
 
 /// The most refused connections that are being sent a reason. Further ones are closed without a message.
 const REFUSALS: usize = 128;

@@ -22,9 +22,9 @@ use tokio::time::timeout;
 
 use super::upload::Content;
 use super::{STALL_TIMEOUT, sandbox_stalled};
-use crate::auth::header;
 use crate::error::ApiError;
 use crate::gateway::Gateway;
+use crate::request::auth::header;
 
 /// A smaller file is read whole before the response begins. Files in `/proc` and `/sys` do not report their true size.
 const READ_AHEAD_BYTES: usize = 128 * 1024;

@@ -3,6 +3,7 @@
 mod blob;
 mod download;
 mod range;
+mod unbuffered;
 mod upload;
 
 use std::time::Duration;
@@ -12,6 +13,7 @@ use sandkeeper_client::Reason;
 pub(crate) use self::blob::{download_blob, upload_blob};
 pub(crate) use self::download::{OPAQUE, download};
 pub(crate) use self::range::{download_part, has_range, requested_range, unsatisfiable};
+pub(crate) use self::unbuffered::UNBUFFERED;
 pub(crate) use self::upload::{
     Content, Gathered, content, declared_size, discard, gather, installed, upload,
 };

@@ -10,9 +10,9 @@ use sandkeeper_client::FileReader;
 use sandkeeper_client::Reason;
 
 use super::download::{OPAQUE, Source, disposition, rest_of, stream};
-use crate::auth::header;
 use crate::error::ApiError;
 use crate::gateway::Gateway;
+use crate::request::auth::header;
 
 /// Whether the request may ask for a part. Downloads have no validators, so `If-Range` never matches.
 pub(crate) fn has_range(headers: &HeaderMap) -> bool {

@@ -17,8 +17,8 @@ use tokio::task::yield_now;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::{STALL_TIMEOUT, sandbox_stalled};
-use crate::auth::header;
 use crate::error::ApiError;
+use crate::request::auth::header;
 
 /// How long the sandbox may take to install a file. It may have to copy the content.
 const COMMIT_TIMEOUT: Duration = Duration::from_mins(10);

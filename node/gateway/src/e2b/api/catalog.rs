@@ -13,10 +13,10 @@ use sandkeeper_client::{ClientError, Reason, v1};
 
 use super::sandbox::TEMPLATE_LABEL;
 use super::template_name::{TemplateName, is_word};
-use crate::auth::Caller;
 use crate::builtin;
 use crate::builtin::provision::with_workload;
 use crate::error::ApiError;
+use crate::request::auth::Caller;
 
 /// The ID of the build that made a template's image.
 pub(super) const BUILD_LABEL: &str = "sandkeeper/template-build";

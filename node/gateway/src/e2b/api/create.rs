@@ -19,11 +19,11 @@ use super::template_name::TemplateName;
 use super::unsupported::{self, OtherOptions};
 use super::volumes::holder;
 use super::{catalog, fork, snapshots};
-use crate::auth::Caller;
 use crate::builtin::provision::with_workload;
 use crate::error::ApiError;
-use crate::extract::Json;
 use crate::gateway::Gateway;
+use crate::request::auth::Caller;
+use crate::request::extract::Json;
 
 /// As on E2B, an automatic resume lasts for the timeout of the create, but at least this long.
 const MIN_RESUME_TTL: Duration = Duration::from_mins(5);

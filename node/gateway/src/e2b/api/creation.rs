@@ -17,9 +17,9 @@ use tokio::sync::oneshot;
 use uuid::Uuid;
 
 use super::sandbox;
-use crate::auth::Caller;
 use crate::error::ApiError;
 use crate::gateway::Gateway;
+use crate::request::auth::Caller;
 
 /// Rejections after which it is certain that nothing was created, and that a later attempt may succeed.
 const SAFE_TO_RETRY: [Reason; 5] =

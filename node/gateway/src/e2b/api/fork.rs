@@ -16,10 +16,10 @@ use super::network;
 use super::queue::{Queue, SharedWait};
 use super::sandbox::{self, Change, Connection, RETAINED_LABEL, TEMPLATE_LABEL};
 use super::unsupported::OtherOptions;
-use crate::auth::Caller;
 use crate::error::ApiError;
-use crate::extract::{Json, Path};
 use crate::gateway::{Gateway, by_id};
+use crate::request::auth::Caller;
+use crate::request::extract::{Json, Path};
 
 const MAX_FORKS: u32 = 20;
 /// Set to a fork's id once the fork has its own labels. Until then, a fork has its source's labels.

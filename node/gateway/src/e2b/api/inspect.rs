@@ -13,12 +13,12 @@ use serde_json::{Value, json};
 use super::network;
 use super::paging::{MAX_LIMIT, Order, Paging};
 use super::sandbox::{self, Identity, MIB, RESERVED_PREFIX, State};
-use crate::auth::Caller;
 use crate::error::ApiError;
-use crate::extract::{Json, Path, Query};
 use crate::gateway::Gateway;
 use crate::preview::{allows_public_traffic, asks_for_public_traffic};
-use crate::signing::Purpose;
+use crate::request::auth::Caller;
+use crate::request::extract::{Json, Path, Query};
+use crate::tokens::signing::Purpose;
 
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]

@@ -16,10 +16,10 @@ use super::creation::to_completion;
 use super::queue::Queue;
 use super::sandbox::{self, Change, Connection, Expiry, RETAINED_LABEL, RETENTION_LABEL, State};
 use super::unsupported::OtherOptions;
-use crate::auth::Caller;
 use crate::error::ApiError;
-use crate::extract::{Json, Path};
 use crate::gateway::{Gateway, by_id};
+use crate::request::auth::Caller;
+use crate::request::extract::{Json, Path};
 
 /// The least time to live of a sandbox whose files are about to be copied.
 const COPY_TIME: Duration = Duration::from_mins(3);

@@ -15,10 +15,10 @@ use tokio::time::{sleep, timeout};
 
 use super::sandbox;
 use crate::admission::Transfer;
-use crate::auth::Caller;
 use crate::error::ApiError;
-use crate::extract::{Json, Path, Query};
 use crate::gateway::by_id;
+use crate::request::auth::Caller;
+use crate::request::extract::{Json, Path, Query};
 
 /// The default and the maximum number of entries in a response.
 const MAX_ENTRIES: usize = 1000;

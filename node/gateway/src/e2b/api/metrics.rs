@@ -9,10 +9,10 @@ use sandkeeper_client::{Reason, v1};
 use serde::{Deserialize, Serialize};
 
 use super::sandbox;
-use crate::auth::Caller;
 use crate::error::ApiError;
-use crate::extract::{Json, Path, Query};
 use crate::gateway::by_id;
+use crate::request::auth::Caller;
+use crate::request::extract::{Json, Path, Query};
 
 /// The most sandboxes in one request, as in E2B's API.
 const MAX_SANDBOXES: usize = 100;

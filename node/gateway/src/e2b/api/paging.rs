@@ -13,7 +13,7 @@ use uuid::Uuid;
 
 use super::sandbox;
 use crate::error::ApiError;
-use crate::extract::Json;
+use crate::request::extract::Json;
 
 const DEFAULT_LIMIT: usize = 100;
 pub(super) const MAX_LIMIT: usize = 1000;

@@ -6,8 +6,8 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use sandkeeper_client::{Reason, v1};
 
 use super::creation::discard;
-use crate::auth::Caller;
 use crate::error::ApiError;
+use crate::request::auth::Caller;
 
 /// Each loss takes about 10 s to detect, and the SDKs give up after 60 s.
 const MAX_REPLACEMENTS: u32 = 3;

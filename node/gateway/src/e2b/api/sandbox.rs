@@ -10,11 +10,11 @@ use sandkeeper_client::v1::{self, Phase};
 use sandkeeper_client::{Client, ClientError, Code, Reason, Retry, versions};
 use serde::Serialize;
 
-use crate::auth::Caller;
 use crate::error::ApiError;
 use crate::gateway::{Gateway, by_id};
-use crate::signing::Purpose;
+use crate::request::auth::Caller;
 pub(super) use crate::template_id::{TEMPLATE_LABEL, template_id as template};
+use crate::tokens::signing::Purpose;
 
 /// The SDKs decide from this version which features of commands and files they may use.
 pub(super) const ENVD_VERSION: &str = "0.6.4";

@@ -12,10 +12,10 @@ use serde::{Deserialize, Serialize};
 
 use super::unsupported::OtherOptions;
 use super::{paging, sandbox};
-use crate::auth::Caller;
 use crate::error::ApiError;
-use crate::extract::{Json, Path, Query};
 use crate::gateway::Gateway;
+use crate::request::auth::Caller;
+use crate::request::extract::{Json, Path, Query};
 
 const ID_PREFIX: &str = "sec_";
 /// Begins a reference to a secret in the value of a header.

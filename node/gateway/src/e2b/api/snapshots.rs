@@ -19,10 +19,10 @@ use super::paging::{MAX_LIMIT, Order, Paging};
 use super::sandbox::{self, Change, SNAPSHOT_PREFIX};
 use super::unsupported::{self, OtherOptions};
 use super::{catalog, fork};
-use crate::auth::Caller;
 use crate::error::ApiError;
-use crate::extract::{Json, Path, Query};
 use crate::gateway::{Gateway, by_id};
+use crate::request::auth::Caller;
+use crate::request::extract::{Json, Path, Query};
 
 /// The snapshot's id in E2B's API: the name that it was given, or else its sandbox's name. It is set last.
 const ID_LABEL: &str = "sandkeeper/snapshot";

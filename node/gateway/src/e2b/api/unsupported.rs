@@ -9,9 +9,9 @@ use sandkeeper_client::Reason;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use crate::auth::Caller;
 use crate::error::ApiError;
 use crate::gateway::Gateway;
+use crate::request::auth::Caller;
 
 const TEMPLATES: &str = "this route of E2B's template API is not supported; build with `Template.build` or `e2b template \
                          create`, and see `sandkeeper template` and `sandkeeper image` for the rest";

@@ -11,11 +11,11 @@ use sandkeeper_transport::shares::Claim;
 
 use super::connect::EnvdError;
 use crate::admission::Admission;
-use crate::auth::{header, verify_issued};
 use crate::error::ApiError;
 use crate::gateway::{Gateway, Known, by_id};
-use crate::host::Addressed;
-use crate::signing::{Issuer, Purpose};
+use crate::request::auth::{header, verify_issued};
+use crate::request::host::Addressed;
+use crate::tokens::signing::{Issuer, Purpose};
 use crate::wake;
 
 /// A request that has the access token of the sandbox that it is addressed to.

@@ -18,10 +18,10 @@ use serde_json::{Value, json};
 
 use super::envelope::{self, Decoder};
 use crate::admission::Admission;
-use crate::auth::header;
 use crate::error::ApiError;
-use crate::extract::{parse_json, read_body};
-use crate::unbuffered::UNBUFFERED;
+use crate::request::auth::header;
+use crate::request::extract::{parse_json, read_body};
+use crate::transfer::UNBUFFERED;
 
 /// The path prefixes of Connect calls.
 const SERVICES: [&str; 2] = ["/process.Process/", "/filesystem.Filesystem/"];

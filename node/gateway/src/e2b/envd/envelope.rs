@@ -5,7 +5,7 @@ use sandkeeper_client::Reason;
 use serde::Serialize;
 
 use crate::error::ApiError;
-use crate::extract::MAX_BODY_BYTES;
+use crate::request::extract::MAX_BODY_BYTES;
 
 const HEADER_BYTES: usize = 5;
 /// The flag of the last message of a response.

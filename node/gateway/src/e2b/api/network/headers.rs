@@ -5,10 +5,10 @@ use std::collections::BTreeMap;
 use sandkeeper_egress_rules::HeaderRule;
 use serde::{Deserialize, Serialize};
 
-use crate::auth::Caller;
 use crate::e2b::api::secrets::{self, PLACEHOLDER};
 use crate::e2b::api::unsupported;
 use crate::error::ApiError;
+use crate::request::auth::Caller;
 
 const FIELD: &str = "network.rules";
 const REFERENCE: &str = "${secret:";

@@ -15,12 +15,12 @@ use self::destinations::{ALL_TRAFFIC, Destinations};
 use self::headers::Transforms;
 use super::unsupported::{self, OtherOptions};
 use super::{catalog, sandbox};
-use crate::auth::Caller;
 use crate::config::Config;
 use crate::error::ApiError;
-use crate::extract::{Json, Path};
 use crate::gateway::by_id;
 use crate::preview::{PREVIEW_HOST_LABEL, PUBLIC_TRAFFIC_LABEL, check_preview_host};
+use crate::request::auth::Caller;
+use crate::request::extract::{Json, Path};
 
 #[derive(Default, Deserialize)]
 #[serde(rename_all = "camelCase")]

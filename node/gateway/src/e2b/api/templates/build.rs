@@ -13,14 +13,14 @@ use uuid::Uuid;
 use super::dockerfile::{Defaults, Dockerfile, Layout, Step};
 use super::order::Order;
 use super::{defaults, files};
-use crate::auth::Caller;
 use crate::builtin::provision::{self, HELPER, with_workload};
 use crate::e2b::api::catalog::{self, BUILD_LABEL, TAGS_LABEL};
 use crate::e2b::api::sandbox;
 use crate::e2b::api::template_name::TemplateName;
 use crate::e2b::api::unsupported::{self, OtherOptions};
 use crate::error::ApiError;
-use crate::extract::{Json, Path};
+use crate::request::auth::Caller;
+use crate::request::extract::{Json, Path};
 
 /// A template's [`Defaults`], in JSON.
 const DEFAULTS_LABEL: &str = "sandkeeper/template-defaults";

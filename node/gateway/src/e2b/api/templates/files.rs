@@ -16,12 +16,12 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use crate::admission::{Admission, Transfer};
-use crate::auth::{Caller, header, verify_issued};
 use crate::e2b::api::template_name::{TemplateName, is_word};
 use crate::error::ApiError;
-use crate::extract::{Json, Path, Query};
 use crate::gateway::Gateway;
-use crate::signing::Purpose;
+use crate::request::auth::{Caller, header, verify_issued};
+use crate::request::extract::{Json, Path, Query};
+use crate::tokens::signing::Purpose;
 use crate::transfer;
 
 /// An upload must begin within this time.

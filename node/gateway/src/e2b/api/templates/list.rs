@@ -10,13 +10,13 @@ use uuid::Uuid;
 
 use super::build::Notes;
 use super::status;
-use crate::auth::Caller;
 use crate::e2b::api::catalog::{self, Tagged};
 use crate::e2b::api::sandbox::{self, ENVD_VERSION, MIB};
 use crate::e2b::api::template_name::TemplateName;
 use crate::e2b::api::{paging, snapshots};
 use crate::error::ApiError;
-use crate::extract::{Json, Path, Query};
+use crate::request::auth::Caller;
+use crate::request::extract::{Json, Path, Query};
 
 /// The cluster's limit for a page of builds.
 const MAX_BUILDS: usize = 100;

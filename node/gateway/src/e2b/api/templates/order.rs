@@ -11,13 +11,13 @@ use serde_json::{Value, json};
 use uuid::Uuid;
 
 use super::files;
-use crate::auth::Caller;
 use crate::e2b::api::sandbox::{self, MIB};
 use crate::e2b::api::template_name::{TemplateName, parse_tags};
 use crate::e2b::api::{catalog, snapshots};
 use crate::error::ApiError;
-use crate::extract::{Json, parse_json};
 use crate::gateway::Gateway;
+use crate::request::auth::Caller;
+use crate::request::extract::{Json, parse_json};
 
 /// The tags of a build are stored in one label.
 const MAX_TAGS_BYTES: usize = 256;

@@ -9,10 +9,10 @@ use uuid::Uuid;
 use super::build::Notes;
 use super::dockerfile::{self, Layout};
 use super::order::Order;
-use crate::auth::Caller;
 use crate::e2b::api::{catalog, sandbox};
 use crate::error::ApiError;
-use crate::extract::{Json, Path, Query};
+use crate::request::auth::Caller;
+use crate::request::extract::{Json, Path, Query};
 
 /// The most log entries in one response.
 const MAX_ENTRIES: usize = 1000;

@@ -7,7 +7,6 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::list;
-use crate::auth::Caller;
 use crate::builtin::provision::with_workload;
 use crate::e2b::api::catalog::{self, BUILD_LABEL, TAGS_LABEL, Tagged};
 use crate::e2b::api::creation::to_completion;
@@ -15,8 +14,9 @@ use crate::e2b::api::sandbox::TEMPLATE_LABEL;
 use crate::e2b::api::template_name::{TemplateName, parse_tags};
 use crate::e2b::api::{sandbox, snapshots, unsupported};
 use crate::error::ApiError;
-use crate::extract::{Json, Path};
 use crate::gateway::Gateway;
+use crate::request::auth::Caller;
+use crate::request::extract::{Json, Path};
 
 #[derive(Deserialize)]
 pub(super) struct Assignment {

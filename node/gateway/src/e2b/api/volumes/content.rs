@@ -20,12 +20,12 @@ use serde::{Deserialize, Serialize};
 use super::holder::{self, Mounted};
 use super::id;
 use crate::admission::{Admission, Transfer};
-use crate::auth::{bearer_token, verify_issued};
 use crate::e2b::api::sandbox;
 use crate::error::ApiError;
-use crate::extract::{Json, Path, Query};
 use crate::gateway::{Gateway, by_id};
-use crate::signing::Purpose;
+use crate::request::auth::{bearer_token, verify_issued};
+use crate::request::extract::{Json, Path, Query};
+use crate::tokens::signing::Purpose;
 use crate::{transfer, wake};
 
 /// How long `chown` and `chmod` may take.

@@ -7,12 +7,12 @@ use sandkeeper_client::v1::{self, Role};
 use serde::{Deserialize, Serialize};
 
 use super::{holder, id};
-use crate::auth::Caller;
 use crate::e2b::api::sandbox;
 use crate::error::ApiError;
-use crate::extract::{Json, Path};
 use crate::gateway::Gateway;
-use crate::signing::Purpose;
+use crate::request::auth::Caller;
+use crate::request::extract::{Json, Path};
+use crate::tokens::signing::Purpose;
 
 #[derive(Serialize)]
 pub(super) struct Volume {

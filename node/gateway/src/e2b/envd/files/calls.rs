@@ -11,7 +11,7 @@ use super::words::Operation;
 use crate::e2b::envd::access::SandboxAccess;
 use crate::e2b::envd::connect::{EnvdError, Unary};
 use crate::error::ApiError;
-use crate::extract::Json;
+use crate::request::extract::Json;
 
 #[derive(Default, Deserialize)]
 #[serde(default)]

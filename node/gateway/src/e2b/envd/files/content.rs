@@ -23,9 +23,9 @@ use crate::admission::{Admission, Transfer};
 use crate::e2b::envd::access::SandboxAccess;
 use crate::e2b::envd::connect::{EnvdError, media_type};
 use crate::error::ApiError;
-use crate::extract::{Json, Query};
 use crate::gateway::Gateway;
-use crate::host::Addressed;
+use crate::request::extract::{Json, Query};
+use crate::request::host::Addressed;
 use crate::transfer::{self, Content};
 
 const METADATA_HEADER: &str = "x-metadata-";

@@ -13,11 +13,11 @@ use sandkeeper_pki::gateway_token::url_matcher;
 use sandkeeper_transport::shares::Claim;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::audit;
 use crate::error::ApiError;
 use crate::gateway::Gateway;
-use crate::signers::overloaded;
-use crate::signing::{Issuer, Purpose, SigningKey};
+use crate::telemetry::audit;
+use crate::tokens::signers::overloaded;
+use crate::tokens::signing::{Issuer, Purpose, SigningKey};
 
 /// The most access tokens that one search derives.
 const MAX_CANDIDATES: usize = 1_000_000;

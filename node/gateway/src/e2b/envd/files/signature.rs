@@ -8,7 +8,7 @@ use sandkeeper_client::{Code, v1};
 use super::search;
 use crate::error::ApiError;
 use crate::gateway::Gateway;
-use crate::signing::{Issuer, Purpose};
+use crate::tokens::signing::{Issuer, Purpose};
 
 /// No sandbox has a longer id.
 const MAX_ID_BYTES: usize = 64;

@@ -16,8 +16,8 @@ use super::words::Operation;
 use crate::e2b::envd::access::SandboxAccess;
 use crate::e2b::envd::connect::{self, EnvdError, Enveloped, KeepAlive, Timeout, Unary};
 use crate::error::ApiError;
-use crate::extract::Json;
 use crate::gateway::Gateway;
+use crate::request::extract::Json;
 
 /// `allowNetworkMounts` needs no field, because no mount is refused.
 #[derive(Default, Deserialize)]

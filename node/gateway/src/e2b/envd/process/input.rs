@@ -19,8 +19,8 @@ use crate::admission::Admission;
 use crate::e2b::envd::access::SandboxAccess;
 use crate::e2b::envd::connect::{self, EnvdError, Incoming, Unary};
 use crate::error::ApiError;
-use crate::extract::{Json, MAX_BODY_BYTES, parse_json, read_body_within};
 use crate::gateway::Gateway;
+use crate::request::extract::{Json, MAX_BODY_BYTES, parse_json, read_body_within};
 
 /// The body of one call, in which base64 adds a third to the input.
 const MAX_INPUT_BYTES: usize = 32 << 20;

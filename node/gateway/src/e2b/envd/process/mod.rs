@@ -17,8 +17,8 @@ use self::output::Streaming;
 use super::access::SandboxAccess;
 use super::connect::{EnvdError, Enveloped, Unary};
 use crate::error::ApiError;
-use crate::extract::Json;
 use crate::gateway::Gateway;
+use crate::request::extract::Json;
 
 pub(super) fn routes() -> Router<Gateway> {
     Router::new()

@@ -11,22 +11,22 @@ use sandkeeper_client::{ClientError, LogStream, v1};
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 
-use super::call::Call;
-#[cfg(test)]
-use super::call::Namespace;
-use super::operation::{Operation, operations};
-use super::sandbox::Sandbox;
-use super::values::Time;
 use crate::error::ApiError;
-use crate::extract::{Json, Path, Seconds};
 use crate::gateway::Gateway;
-use crate::unbuffered::UNBUFFERED;
+use crate::request::extract::{Json, Path, Seconds};
+use crate::rest::call::Call;
+#[cfg(test)]
+use crate::rest::call::Namespace;
+use crate::rest::json::sandbox::Sandbox;
+use crate::rest::json::values::Time;
+use crate::rest::operation::{Operation, operations};
+use crate::transfer::UNBUFFERED;
 
 /// How long the headers of a followed log wait for its first output.
 const FIRST_CHUNK_WAIT: Duration = Duration::from_millis(500);
 const GAP_NOTICE: &[u8] = b"\n[sandkeeper: output is missing here, because the log was rotated]\n";
 
-pub(super) fn routes() -> Vec<Operation> {
+pub(in crate::rest) fn routes() -> Vec<Operation> {
     operations![explain_sandbox, get_stats, get_logs]
 }
 

@@ -8,18 +8,18 @@ use futures::StreamExt as _;
 use sandkeeper_client::{FileBatch, v1};
 use serde::{Deserialize, Serialize};
 
-#[cfg(test)]
-use super::call::Namespace;
-use super::call::{Call, NoIdempotencyKey};
-use super::operation::{Operation, operations};
-use super::values::{Time, all, enumeration};
 use crate::admission::Transfer;
 use crate::error::ApiError;
-use crate::extract::{Json, Path};
 use crate::gateway::Gateway;
+use crate::request::extract::{Json, Path};
+#[cfg(test)]
+use crate::rest::call::Namespace;
+use crate::rest::call::{Call, NoIdempotencyKey};
+use crate::rest::json::values::{Time, all, enumeration};
+use crate::rest::operation::{Operation, operations};
 use crate::transfer::{self, Gathered};
 
-pub(super) fn routes() -> Vec<Operation> {
+pub(in crate::rest) fn routes() -> Vec<Operation> {
     operations![read_file, write_file, remove_file, stat_file, list_files, move_file, make_directory]
 }
 
@@ -89,7 +89,9 @@ fn parse_mode(mode: Option<&str>) -> Result<Option<u32>, ApiError> {
 #[cfg(test)]
 #[derive(utoipa::ToSchema)]
 #[schema(value_type = String, format = Binary)]
-pub(super) struct FileContent(#[expect(dead_code, reason = "it only describes a streamed body")] Vec<u8>);
+pub(in crate::rest) struct FileContent(
+    #[expect(dead_code, reason = "it only describes a streamed body")] Vec<u8>,
+);
 
 #[derive(Deserialize)]
 #[cfg_attr(test, derive(utoipa::IntoParams))]

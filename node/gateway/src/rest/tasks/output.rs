@@ -12,10 +12,10 @@ use sandkeeper_client::{Exec, ExecEvent, ExecOutput, v1};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use super::sse::named;
-use super::values::enumeration;
 use crate::error::ApiError;
-use crate::extract::Seconds;
+use crate::request::extract::Seconds;
+use crate::rest::json::values::enumeration;
+use crate::rest::sse::named;
 
 enumeration! {
     /// The limit that ended a process.

@@ -6,15 +6,15 @@ use axum::http::StatusCode;
 use sandkeeper_client::v1;
 use serde::{Deserialize, Serialize};
 
-use super::call::Call;
-#[cfg(test)]
-use super::call::Namespace;
-use super::operation::{Operation, operations};
-use super::values::present;
 use crate::error::ApiError;
-use crate::extract::Json;
+use crate::request::extract::Json;
+use crate::rest::call::Call;
+#[cfg(test)]
+use crate::rest::call::Namespace;
+use crate::rest::json::values::present;
+use crate::rest::operation::{Operation, operations};
 
-pub(super) fn routes() -> Vec<Operation> {
+pub(in crate::rest) fn routes() -> Vec<Operation> {
     operations![get_quota, update_quota, delete_quota]
 }
 

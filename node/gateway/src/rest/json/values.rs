@@ -42,12 +42,12 @@ macro_rules! enumeration {
         #[derive(Clone, Copy, serde::Serialize, serde::Deserialize)]
         #[cfg_attr(test, derive(utoipa::ToSchema))]
         #[serde(rename_all = "snake_case")]
-        pub(super) enum $name {
+        pub(in crate::rest) enum $name {
             $($variant),*
         }
 
         impl $name {
-            pub(super) fn of(wire: sandkeeper_client::v1::$name) -> Option<Self> {
+            pub(in crate::rest) fn of(wire: sandkeeper_client::v1::$name) -> Option<Self> {
                 match wire {
                     sandkeeper_client::v1::$name::Unspecified => None,
                     $(sandkeeper_client::v1::$name::$variant => Some(Self::$variant)),*
@@ -64,25 +64,25 @@ macro_rules! enumeration {
         }
     };
 }
-pub(super) use enumeration;
+pub(in crate::rest) use enumeration;
 
 /// The name of a protobuf value without its prefix, in lower case.
-pub(super) fn lower_case(name: &str, prefix: &str) -> String {
+pub(in crate::rest) fn lower_case(name: &str, prefix: &str) -> String {
     name.trim_start_matches(prefix).to_ascii_lowercase()
 }
 
 /// The items of a list that is separated by commas.
-pub(super) fn items(list: &str) -> impl Iterator<Item = &str> {
+pub(in crate::rest) fn items(list: &str) -> impl Iterator<Item = &str> {
     list.split(',').filter(|item| !item.is_empty())
 }
 
 /// Converts every element.
-pub(super) fn all<T, U: From<T>>(values: Vec<T>) -> Vec<U> {
+pub(in crate::rest) fn all<T, U: From<T>>(values: Vec<T>) -> Vec<U> {
     values.into_iter().map(U::from).collect()
 }
 
 /// The mask of an update, with the fields that are given.
-pub(super) fn mask(fields: &[(&str, bool)]) -> Result<prost_types::FieldMask, ApiError> {
+pub(in crate::rest) fn mask(fields: &[(&str, bool)]) -> Result<prost_types::FieldMask, ApiError> {
     let given = fields.iter().filter(|(_, is_given)| *is_given);
     let paths: Vec<_> = given.map(|(name, _)| (*name).to_owned()).collect();
     if paths.is_empty() {
@@ -92,7 +92,7 @@ pub(super) fn mask(fields: &[(&str, bool)]) -> Result<prost_types::FieldMask, Ap
 }
 
 /// Tells a field that is `null` from one that is absent.
-pub(super) fn present<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
+pub(in crate::rest) fn present<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
     deserializer: D,
 ) -> Result<Option<T>, D::Error> {
     T::deserialize(deserializer).map(Some)

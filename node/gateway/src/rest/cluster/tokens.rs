@@ -4,14 +4,14 @@ use axum::http::StatusCode;
 use sandkeeper_client::v1;
 use serde::{Deserialize, Serialize};
 
-use super::call::NoQuery;
-use super::operation::{Operation, operations};
-use super::values::{Time, all, enumeration, lower_case};
-use crate::auth::Caller;
 use crate::error::ApiError;
-use crate::extract::{IdempotencyKey, Json, Path, Query, Seconds};
+use crate::request::auth::Caller;
+use crate::request::extract::{IdempotencyKey, Json, Path, Query, Seconds};
+use crate::rest::call::NoQuery;
+use crate::rest::json::values::{Time, all, enumeration, lower_case};
+use crate::rest::operation::{Operation, operations};
 
-pub(super) fn routes() -> Vec<Operation> {
+pub(in crate::rest) fn routes() -> Vec<Operation> {
     operations![list_tokens, create_token, revoke_token]
 }
 

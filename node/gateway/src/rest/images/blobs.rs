@@ -7,19 +7,19 @@ use axum::response::Response;
 use sandkeeper_client::v1;
 use serde::{Deserialize, Serialize};
 
-use super::call::Call;
-#[cfg(test)]
-use super::call::Namespace;
-#[cfg(test)]
-use super::files::FileContent;
-use super::operation::{Operation, operations};
 use crate::admission::Transfer;
 use crate::error::ApiError;
-use crate::extract::{Json, Path, Seconds};
 use crate::gateway::Gateway;
+use crate::request::extract::{Json, Path, Seconds};
+use crate::rest::call::Call;
+#[cfg(test)]
+use crate::rest::call::Namespace;
+use crate::rest::operation::{Operation, operations};
+#[cfg(test)]
+use crate::rest::tasks::files::FileContent;
 use crate::transfer;
 
-pub(super) fn routes() -> Vec<Operation> {
+pub(in crate::rest) fn routes() -> Vec<Operation> {
     operations![upload_blob, download_blob, prune_blobs]
 }
 

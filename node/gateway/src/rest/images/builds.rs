@@ -7,17 +7,17 @@ use axum::http::StatusCode;
 use sandkeeper_client::v1;
 use serde::{Deserialize, Serialize};
 
-use super::call::Call;
-#[cfg(test)]
-use super::call::Namespace;
-use super::operation::{Operation, operations};
-use super::options::BuildOptions;
-use super::spec::SandboxSpec;
-use super::values::{Time, all, enumeration};
 use crate::error::ApiError;
-use crate::extract::{IdempotencyKey, Json, Path, Seconds};
+use crate::request::extract::{IdempotencyKey, Json, Path, Seconds};
+use crate::rest::call::Call;
+#[cfg(test)]
+use crate::rest::call::Namespace;
+use crate::rest::json::options::BuildOptions;
+use crate::rest::json::spec::SandboxSpec;
+use crate::rest::json::values::{Time, all, enumeration};
+use crate::rest::operation::{Operation, operations};
 
-pub(super) fn routes() -> Vec<Operation> {
+pub(in crate::rest) fn routes() -> Vec<Operation> {
     operations![start_build, list_builds, get_build, read_build_log, cancel_build]
 }
 

@@ -12,12 +12,12 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use sandkeeper_client::{Client, v1};
 
-use crate::audit;
 use crate::cache::Cache;
 use crate::error::ApiError;
-use crate::lookups::Lookups;
-use crate::signers::Signers;
-use crate::signing::Issuer;
+use crate::telemetry::audit;
+use crate::tokens::lookups::Lookups;
+use crate::tokens::signers::Signers;
+use crate::tokens::signing::Issuer;
 
 const CACHED_FOR: Duration = Duration::from_secs(2);
 

@@ -11,23 +11,23 @@ use sandkeeper_client::v1::exec_input::Input;
 use sandkeeper_client::{Reason, v1};
 use serde::{Deserialize, Serialize};
 
-#[cfg(test)]
-use super::call::Namespace;
-use super::call::{Call, NoIdempotencyKey};
-use super::operation::{Operation, operations};
 use super::output::{Encoding, ProcessUsage, Running};
-use super::sse::{LAST_EVENT_ID, respond};
-use super::values::{Time, all};
-use crate::auth::header;
 use crate::error::ApiError;
-use crate::extract::{Json, Path, Seconds};
 use crate::gateway::Gateway;
+use crate::request::auth::header;
+use crate::request::extract::{Json, Path, Seconds};
+#[cfg(test)]
+use crate::rest::call::Namespace;
+use crate::rest::call::{Call, NoIdempotencyKey};
+use crate::rest::json::values::{Time, all};
+use crate::rest::operation::{Operation, operations};
+use crate::rest::sse::{LAST_EVENT_ID, respond};
 
 const SIGTERM: i32 = 15;
 /// How long a process may take to read its input. This outlasts an election or a restart of the agent.
 const INPUT_TIMEOUT: Duration = Duration::from_mins(1);
 
-pub(super) fn routes() -> Vec<Operation> {
+pub(in crate::rest) fn routes() -> Vec<Operation> {
     operations![start_process, list_processes, signal_process, send_process_input, get_process_output]
 }
 

@@ -1,5 +1,8 @@
 //! Cluster images.
 
+pub(super) mod blobs;
+pub(super) mod builds;
+
 use axum::http::StatusCode;
 use sandkeeper_client::v1;
 use serde::{Deserialize, Serialize};
@@ -7,10 +10,10 @@ use serde::{Deserialize, Serialize};
 use super::call::Call;
 #[cfg(test)]
 use super::call::Namespace;
+use super::json::values::{Time, all};
 use super::operation::{Operation, operations};
-use super::values::{Time, all};
 use crate::error::ApiError;
-use crate::extract::{IdempotencyKey, Json, Path};
+use crate::request::extract::{IdempotencyKey, Json, Path};
 
 pub(super) fn routes() -> Vec<Operation> {
     operations![list_images, get_image, put_image, delete_image, share_image]

@@ -8,13 +8,13 @@ use serde::{Deserialize, Serialize};
 use super::options::SandboxOptions;
 use super::spec::{Egress, FailurePolicy, IdlePolicy, Mode, Mount, NetworkMode, Probe, Resources};
 use super::values::{Time, all, enumeration};
-use crate::extract::{Json, Seconds};
+use crate::request::extract::{Json, Seconds};
 
 /// The life cycle phase. A sandbox whose command ended with code 0 is `exited`, and with any other code `failed`.
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(rename_all = "snake_case")]
-pub(super) enum Phase {
+pub(in crate::rest) enum Phase {
     Pending,
     Allocated,
     Running,
@@ -45,13 +45,13 @@ impl Phase {
     ];
 
     /// None for a phase that only a later release knows.
-    pub(super) fn of(sandbox: &v1::Sandbox) -> Option<Self> {
+    pub(in crate::rest) fn of(sandbox: &v1::Sandbox) -> Option<Self> {
         let (phase, _) = Self::WIRE.into_iter().find(|(_, wire)| *wire == sandbox.phase())?;
         Some(if phase == Self::Failed && sandbox.exit_code == Some(0) { Self::Exited } else { phase })
     }
 
     /// The gRPC phases that include all of `phases`.
-    pub(super) fn to_wire(phases: &[Self]) -> Vec<i32> {
+    pub(in crate::rest) fn to_wire(phases: &[Self]) -> Vec<i32> {
         Self::WIRE
             .into_iter()
             .filter(|(phase, _)| phases.contains(phase))
@@ -68,7 +68,7 @@ enumeration! {
 /// A sandbox. `SandboxSpec` describes the fields that are set at creation.
 #[derive(Serialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
-pub(super) struct Sandbox {
+pub(in crate::rest) struct Sandbox {
     id: String,
     namespace: String,
     name: String,
@@ -146,11 +146,11 @@ pub(super) struct Sandbox {
 
 impl Sandbox {
     /// The body for the sandbox of a response.
-    pub(super) fn json(wire: Option<v1::Sandbox>) -> Json<Self> {
+    pub(in crate::rest) fn json(wire: Option<v1::Sandbox>) -> Json<Self> {
         Json(wire.unwrap_or_default().into())
     }
 
-    pub(super) fn with_warning(wire: Option<v1::Sandbox>, warning: String) -> Json<Self> {
+    pub(in crate::rest) fn with_warning(wire: Option<v1::Sandbox>, warning: String) -> Json<Self> {
         Json(Self { warning: Some(warning).filter(|text| !text.is_empty()), ..Self::json(wire).0 })
     }
 }

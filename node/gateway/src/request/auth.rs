@@ -14,10 +14,10 @@ use base64::engine::general_purpose::STANDARD;
 use sandkeeper_client::{Client, Reason, v1};
 
 use crate::admission::{Admission, claim_of};
-use crate::audit;
 use crate::error::ApiError;
 use crate::gateway::{Gateway, by_id};
-use crate::signing::{Issuer, Purpose};
+use crate::telemetry::audit;
+use crate::tokens::signing::{Issuer, Purpose};
 
 /// The header in which E2B's SDKs send a token.
 pub(crate) const API_KEY: &str = "x-api-key";

@@ -8,16 +8,16 @@ use axum::response::Response;
 use sandkeeper_client::{ExecEvent, ExecTask, Reason, v1};
 use serde::{Deserialize, Serialize};
 
-#[cfg(test)]
-use super::call::Namespace;
-use super::call::{Call, NoIdempotencyKey};
-use super::operation::{Operation, operations};
 use super::output::{Encoding, ProcessUsage, Running};
-use super::sse::respond;
 use crate::admission::Admission;
 use crate::error::ApiError;
-use crate::extract::{Json, Path, Seconds};
 use crate::gateway::Gateway;
+use crate::request::extract::{Json, Path, Seconds};
+#[cfg(test)]
+use crate::rest::call::Namespace;
+use crate::rest::call::{Call, NoIdempotencyKey};
+use crate::rest::operation::{Operation, operations};
+use crate::rest::sse::respond;
 
 const DEFAULT_TIMEOUT: Seconds = Seconds(Duration::from_secs(60));
 /// How long the sandbox may take to report that it has killed a command.
@@ -25,7 +25,7 @@ const KILL_ALLOWANCE: Duration = Duration::from_secs(30);
 const DEFAULT_OUTPUT_BYTES: usize = 1024 * 1024;
 const MAX_OUTPUT_BYTES: usize = 4 * 1024 * 1024;
 
-pub(super) fn routes() -> Vec<Operation> {
+pub(in crate::rest) fn routes() -> Vec<Operation> {
     operations![run_command, stream_command]
 }
 

@@ -3,8 +3,8 @@
 use axum::http::header::HOST;
 use axum::http::{HeaderMap, Uri};
 
-use crate::auth::header;
 use crate::error::ApiError;
+use crate::request::auth::header;
 
 /// The port at which E2B's SDKs expect commands and files. The gateway serves it, and never forwards it.
 pub(crate) const ENVD_PORT: u16 = 49_983;

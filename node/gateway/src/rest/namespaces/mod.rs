@@ -1,17 +1,19 @@
 //! Namespaces, with their quotas and their usage over time.
 
+pub(super) mod quotas;
+
 use sandkeeper_client::v1;
 use serde::{Deserialize, Serialize};
 
+use self::quotas::Quota;
 use super::call::Call;
 #[cfg(test)]
 use super::call::Namespace;
+use super::json::values::{Time, all};
 use super::operation::{Operation, operations};
-use super::quotas::Quota;
-use super::values::{Time, all};
-use crate::auth::Caller;
 use crate::error::ApiError;
-use crate::extract::{Json, Query};
+use crate::request::auth::Caller;
+use crate::request::extract::{Json, Query};
 
 pub(super) fn routes() -> Vec<Operation> {
     operations![list_namespaces, get_usage]

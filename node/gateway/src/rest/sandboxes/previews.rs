@@ -6,18 +6,18 @@ use axum::extract::State;
 use sandkeeper_client::v1;
 use serde::{Deserialize, Serialize};
 
-use super::call::Call;
-#[cfg(test)]
-use super::call::Namespace;
-use super::operation::{Operation, operations};
 use crate::error::ApiError;
-use crate::extract::{Json, Path};
 use crate::gateway::Gateway;
-use crate::host::{ENVD_PORT, SANDBOX_ID_HEADER, SANDBOX_PORT_HEADER};
 use crate::preview;
-use crate::signing::Purpose;
+use crate::request::extract::{Json, Path};
+use crate::request::host::{ENVD_PORT, SANDBOX_ID_HEADER, SANDBOX_PORT_HEADER};
+use crate::rest::call::Call;
+#[cfg(test)]
+use crate::rest::call::Namespace;
+use crate::rest::operation::{Operation, operations};
+use crate::tokens::signing::Purpose;
 
-pub(super) fn routes() -> Vec<Operation> {
+pub(in crate::rest) fn routes() -> Vec<Operation> {
     operations![create_preview]
 }
 

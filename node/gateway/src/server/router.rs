@@ -16,14 +16,14 @@ use sandkeeper_client::Reason;
 use sandkeeper_telemetry::trace;
 use tower::ServiceExt;
 
+use super::unread_body::close_unless_read;
 use crate::admission::Admission;
-use crate::audit::Source;
 use crate::error::ApiError;
 use crate::gateway::Gateway;
-use crate::host::{Addressed, ENVD_PORT};
-use crate::metrics::Route;
 use crate::preview::Previews;
-use crate::unread_body::close_unless_read;
+use crate::request::host::{Addressed, ENVD_PORT};
+use crate::telemetry::audit::Source;
+use crate::telemetry::metrics::Route;
 use crate::{console, e2b, judge, judge0, registry, rest, sandbox_fusion};
 
 /// Responds without a token, and without a call to the cluster, while the gateway serves.

@@ -5,14 +5,14 @@ use std::collections::BTreeMap;
 use sandkeeper_client::v1;
 use serde::{Deserialize, Serialize};
 
-use super::call::{NoQuery, PageQuery};
-use super::operation::{Operation, operations};
-use super::values::{Time, all, enumeration};
-use crate::auth::Caller;
 use crate::error::ApiError;
-use crate::extract::{Json, Path, Query};
+use crate::request::auth::Caller;
+use crate::request::extract::{Json, Path, Query};
+use crate::rest::call::{NoQuery, PageQuery};
+use crate::rest::json::values::{Time, all, enumeration};
+use crate::rest::operation::{Operation, operations};
 
-pub(super) fn routes() -> Vec<Operation> {
+pub(in crate::rest) fn routes() -> Vec<Operation> {
     operations![list_agents, get_agent, get_capacity]
 }
 

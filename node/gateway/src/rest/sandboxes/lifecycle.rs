@@ -6,18 +6,18 @@ use axum::http::StatusCode;
 use sandkeeper_client::v1;
 use serde::Deserialize;
 
-#[cfg(test)]
-use super::call::Namespace;
-use super::call::{Call, is_id};
-use super::operation::{Operation, operations};
-use super::sandbox::Sandbox;
 use crate::error::ApiError;
-use crate::extract::{IdempotencyKey, Json, Path, Seconds};
+use crate::request::extract::{IdempotencyKey, Json, Path, Seconds};
+#[cfg(test)]
+use crate::rest::call::Namespace;
+use crate::rest::call::{Call, is_id};
+use crate::rest::json::sandbox::Sandbox;
+use crate::rest::operation::{Operation, operations};
 
 /// A fork waits until its source's files and memory are stored.
 const FORK_DEADLINE: Duration = Duration::from_mins(10);
 
-pub(super) fn routes() -> Vec<Operation> {
+pub(in crate::rest) fn routes() -> Vec<Operation> {
     operations![terminate_sandbox, stop_sandbox, start_sandbox, suspend_sandbox, resume_sandbox, fork_sandbox]
 }
 

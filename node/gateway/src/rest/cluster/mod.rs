@@ -1,5 +1,8 @@
 //! The control nodes, and the caller's identity.
 
+pub(super) mod fleet;
+pub(super) mod tokens;
+
 use std::time::Duration;
 
 use axum::extract::State;
@@ -9,12 +12,12 @@ use sandkeeper_client::{Client, ClientError, Code, v1};
 use serde::Serialize;
 
 use super::call::NoQuery;
+use super::json::values::{Time, enumeration, lower_case};
 use super::operation::{Operation, operations};
-use super::values::{Time, enumeration, lower_case};
-use crate::auth::{Caller, client_with_token, required_token};
 use crate::error::ApiError;
-use crate::extract::{Json, Query};
 use crate::gateway::Gateway;
+use crate::request::auth::{Caller, client_with_token, required_token};
+use crate::request::extract::{Json, Query};
 
 /// How long a member may take to respond, and the cluster to prove its quorum.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);

@@ -4,16 +4,16 @@ use axum::http::StatusCode;
 use sandkeeper_client::v1;
 use serde::{Deserialize, Serialize};
 
-use super::call::Call;
-#[cfg(test)]
-use super::call::Namespace;
-use super::operation::{Operation, operations};
-use super::values::{Time, all, enumeration};
 use crate::admission::Transfer;
 use crate::error::ApiError;
-use crate::extract::{Json, Path, Seconds};
+use crate::request::extract::{Json, Path, Seconds};
+use crate::rest::call::Call;
+#[cfg(test)]
+use crate::rest::call::Namespace;
+use crate::rest::json::values::{Time, all, enumeration};
+use crate::rest::operation::{Operation, operations};
 
-pub(super) fn routes() -> Vec<Operation> {
+pub(in crate::rest) fn routes() -> Vec<Operation> {
     operations![get_activity, delete_activity]
 }
 

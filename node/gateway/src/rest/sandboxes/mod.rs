@@ -1,5 +1,10 @@
 //! Creates, lists, reads and updates sandboxes.
 
+pub(super) mod activity;
+pub(super) mod inspect;
+pub(super) mod lifecycle;
+pub(super) mod previews;
+
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -13,12 +18,12 @@ use uuid::Uuid;
 #[cfg(test)]
 use super::call::Namespace;
 use super::call::{Call, is_id};
+use super::json::sandbox::{Phase, Sandbox};
+use super::json::spec::{Egress, FailurePolicy, SandboxSpec};
+use super::json::values::{Time, all, items, mask, present};
 use super::operation::{Operation, operations};
-use super::sandbox::{Phase, Sandbox};
-use super::spec::{Egress, FailurePolicy, SandboxSpec};
-use super::values::{Time, all, items, mask, present};
 use crate::error::ApiError;
-use crate::extract::{IdempotencyKey, Json, Path, Seconds};
+use crate::request::extract::{IdempotencyKey, Json, Path, Seconds};
 
 const DEFAULT_CREATE_TIMEOUT: Duration = Duration::from_secs(60);
 const CREATE_TIMEOUTS: std::ops::RangeInclusive<Duration> = Duration::from_secs(1)..=Duration::from_hours(1);
@@ -162,7 +167,7 @@ struct SandboxUpdate {
     #[expect(clippy::option_option, reason = "absent and null differ")]
     expire_time: Option<Option<Time>>,
     /// Resizes a running container in place. An amount that is left out stays as it is.
-    resources: Option<super::spec::Resources>,
+    resources: Option<super::json::spec::Resources>,
     /// A running sandbox restarts with this image, and keeps its home and named volumes. The response waits for the pull.
     image: Option<String>,
     /// Lets a change of the image discard kept files, saved memory and all files on a disk.

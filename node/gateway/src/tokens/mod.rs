@@ -1,0 +1,6 @@
+//! Signs the gateway's own tokens, and caches what the cluster knows about its tokens.
+
+pub(crate) mod identities;
+pub(crate) mod lookups;
+pub(crate) mod signers;
+pub(crate) mod signing;
