@@ -23,6 +23,7 @@ use crate::cmd::events::{history, watch};
 use crate::cmd::fleet::{agents, capacity};
 use crate::cmd::namespace::{self, quota, usage};
 use crate::cmd::sandbox::{create, explain, fork, get, list, reset, start, stop, terminate, update, wait};
+use crate::cmd::shell::{completion, man, version};
 use crate::cmd::support::version_check::{
     explain_no_access_service, explain_no_egress, explain_no_ssh_keys, explain_no_tasks,
     explain_no_templates, explain_unimplemented,
@@ -30,7 +31,6 @@ use crate::cmd::support::version_check::{
 use crate::cmd::workload::{
     activity, attach, cp, exec, files, logs, port_forward, preview, process, run, stats,
 };
-use crate::cmd::shell::{completion, man, version};
 use crate::cmd::{bench, cluster, egress, image, inspect, judge, template, volume};
 use crate::terminal;
 

@@ -15,8 +15,8 @@ use sandkeeper_client::v1;
 use sandkeeper_egress_rules::{check_secret_name, check_secret_value};
 
 use super::secrets_key;
-use crate::cmd::support::prompt;
 use crate::cmd::spec::egress::CONFIRMATION_DEADLINE;
+use crate::cmd::support::prompt;
 use crate::cmd::target::RequestId;
 
 /// The largest file, which has room for the largest secret in UTF-16.

@@ -12,8 +12,8 @@ use tokio::time::{Instant, sleep};
 
 use super::targets::Targets;
 use super::wait;
-use crate::cmd::target::{ChangeArgs, by_id};
 use crate::cmd::support::version_check::explain_no_suspend;
+use crate::cmd::target::{ChangeArgs, by_id};
 
 /// The interval between queries while a sandbox is being saved.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);

@@ -10,8 +10,8 @@ use sandkeeper_client::{ClientError, ExecTask, v1};
 
 use super::process_io::interact::{Streams, allocate_terminal};
 use super::process_io::{exit_with, report_exit};
-use crate::cmd::target::{Target, resolve};
 use crate::cmd::support::version_check::explain_no_tasks;
+use crate::cmd::target::{Target, resolve};
 
 /// The terminal of a detached process that is started without one, until somebody attaches.
 const DEFAULT_SIZE: v1::TerminalSize = v1::TerminalSize { rows: 24, columns: 80 };

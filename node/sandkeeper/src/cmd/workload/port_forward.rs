@@ -18,8 +18,8 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::sleep;
 
-use crate::cmd::target::{by_id, named};
 use crate::cmd::support::version_check::explain_no_tasks;
+use crate::cmd::target::{by_id, named};
 
 /// The most bytes that are read from a connection at once.
 const CHUNK: usize = 64 * 1024;

@@ -19,7 +19,7 @@ use sandkeeper_async::blocking;
 use sandkeeper_cli_base::output::note;
 use sandkeeper_client::v1;
 use sandkeeper_proto::PRODUCT_VERSION;
-use sandkeeper_proto::redaction::{Redactor, TextKind};
+use sandkeeper_redaction::{Redactor, TextKind};
 use sandkeeper_telemetry::metrics::timestamp;
 use tempfile::NamedTempFile;
 

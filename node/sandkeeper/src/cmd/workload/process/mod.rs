@@ -12,8 +12,8 @@ use sandkeeper_client::v1;
 use sandkeeper_client::v1::process_ref::Process;
 
 use super::process_io::{exit_with, stopwatch};
-use crate::cmd::target::{Target, resolve};
 use crate::cmd::support::version_check::explain_no_tasks;
+use crate::cmd::target::{Target, resolve};
 
 /// The most characters of a command in the table.
 const COMMAND_WIDTH: usize = 60;
