@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
-use sandkeeper_control_consensus::metrics::Metrics;
 use sandkeeper_control_consensus::raft::RaftNode;
 use sandkeeper_control_ingress::pacing::{Governor, Pacer, Probe};
 use sandkeeper_control_leader::sessions::{Session, Sessions};
 use sandkeeper_control_log::raft_types::NodeId;
+use sandkeeper_control_metrics::Metrics;
 use sandkeeper_proto::internal::ClockRequest;
 use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 

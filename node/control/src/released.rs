@@ -55,7 +55,7 @@ pub mod commands {
 }
 
 pub mod config {
-    pub use sandkeeper_control_consensus::config::{
+    pub use sandkeeper_control_settings::{
         BackupSchedule, CLUSTER_VERSION, Config, DEFAULT_API_PORT, DEFAULT_BACKUP_INTERVAL,
         DEFAULT_BACKUP_KEEP, DEFAULT_CATCH_UP_ENTRIES, DEFAULT_CERTIFICATE_TTL, DEFAULT_CHECKPOINT_INTERVAL,
         DEFAULT_ELECTION, DEFAULT_HEARTBEAT, DEFAULT_HTTP_PORT, DEFAULT_LOST_AFTER, DEFAULT_ORPHAN_GRACE,
@@ -106,7 +106,7 @@ pub mod inspect {
 }
 
 pub mod metrics {
-    pub use sandkeeper_control_consensus::metrics::{
+    pub use sandkeeper_control_metrics::{
         CallLabels, CommandLabels, DROPPED_LOG_LINES, Metrics, Number, OneLabel, Sources,
     };
 }

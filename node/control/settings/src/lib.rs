@@ -1,4 +1,6 @@
-//! The configuration of a control node. Every default is a documented constant.
+//! The settings of a control node. Every default is a documented constant.
+//!
+//! Internal to Sandkeeper: any release may change it. Programs use `sandkeeper-control`.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -41,7 +43,7 @@ pub const DEFAULT_LOST_AFTER: Duration = Duration::from_secs(10);
 pub const DEFAULT_ORPHAN_GRACE: Duration = Duration::from_secs(60);
 /// How long a request id is remembered after its sandbox is gone, if the caller chose it.
 pub const DEFAULT_REQUEST_RETENTION: Duration = Duration::from_secs(600);
-/// The same for server-generated ids, which only a retry inside the cluster can repeat.
+/// How long a server-generated request id is remembered. Only a retry inside the cluster can repeat one.
 pub const DEFAULT_SERVER_REQUEST_RETENTION: Duration = Duration::from_secs(60);
 /// How often an attached volume is checkpointed while it changes. This bounds the writes that are lost with an agent.
 pub const DEFAULT_CHECKPOINT_INTERVAL: Duration = Duration::from_secs(60);
@@ -151,7 +153,7 @@ pub struct Config {
     pub catch_up_entries: u64,
     /// See [`DEFAULT_SNAPSHOT_LOG_BYTES`].
     pub snapshot_log_bytes: u64,
-    /// New work is rejected below this much free disk space. `None`: see [`sandkeeper_control_log::storage::space::LOW_WATER`].
+    /// New work is rejected below this much free disk space. `None`: see `sandkeeper_control::disk::LOW_WATER`.
     pub disk_low_water: Option<u64>,
     /// See [`DEFAULT_HEARTBEAT`].
     pub heartbeat: Duration,

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use sandkeeper_control_consensus::config::{self, Config};
+use sandkeeper_control_settings::{self as config, Config};
 use sandkeeper_proto::v1;
 use sandkeeper_proto::v1::agent_service_client::AgentServiceClient;
 use sandkeeper_proto::v1::cluster_service_client::ClusterServiceClient;

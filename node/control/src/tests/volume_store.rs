@@ -113,7 +113,7 @@ async fn a_moved_store_stands_in_until_no_upload_is_open() {
     save(&rig, &mut agent).await;
     stop(&rig, "web").await;
 
-    let move_store = |config: &mut sandkeeper_control_consensus::config::Config| {
+    let move_store = |config: &mut sandkeeper_control_settings::Config| {
         std::fs::rename(&first, &moved).unwrap();
         // A restored cluster has no marker either.
         std::fs::remove_dir_all(moved.join(format!("clusters/{}/markers", agent.cluster))).unwrap();

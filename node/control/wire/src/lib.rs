@@ -1,4 +1,6 @@
 //! Conversions between state machine types and protobuf types that both the API and the agent protocol use.
+//!
+//! Internal to Sandkeeper: any release may change it.
 
 use std::collections::BTreeMap;
 
@@ -11,9 +13,9 @@ use sandkeeper_statemachine::{
     SandboxOptions, SandboxSpec, SharedSpec, State, StoredBlob, VolumeKind,
 };
 use sandkeeper_store::{BlobRef, CheckpointRef};
+use sandkeeper_vocabulary::nanos::SECOND;
 use smol_str::SmolStr;
 
-pub const NANOS_PER_SECOND: i64 = 1_000_000_000;
 /// The main command that agents provide themselves. It only waits.
 pub const PAUSE: &str = ":pause";
 
@@ -42,25 +44,25 @@ pub fn mode(mode: NetworkMode) -> v1::NetworkMode {
     }
 }
 
-/// Encodes the network mode and the host ports of an allocation.
-pub fn allocated(connection: &Connection) -> (i32, BTreeMap<i32, i32>) {
-    let pairs = connection.ports.iter().map(|one| (one.port.into(), one.host_port.into()));
-    (mode(connection.mode).into(), pairs.collect())
+/// Encodes the host ports of an allocation, by the sandbox's port.
+pub fn host_ports(connection: &Connection) -> BTreeMap<i32, i32> {
+    connection.ports.iter().map(|mapping| (mapping.port.into(), mapping.host_port.into())).collect()
 }
 
 /// Encodes a duration in nanoseconds.
+#[expect(clippy::missing_panics_doc, reason = "the remainder always fits")]
 pub fn duration(nanos: i64) -> WireDuration {
-    let part =
-        i32::try_from(nanos % NANOS_PER_SECOND).expect("less than a second has less than 2^31 nanoseconds");
-    WireDuration { seconds: nanos / NANOS_PER_SECOND, nanos: part }
+    let part = i32::try_from(nanos % SECOND).expect("less than a second has less than 2^31 nanoseconds");
+    WireDuration { seconds: nanos / SECOND, nanos: part }
 }
 
-pub(crate) fn texts(texts: &[SmolStr]) -> Vec<String> {
+/// Encodes a list of short strings.
+pub fn texts(texts: &[SmolStr]) -> Vec<String> {
     texts.iter().map(ToString::to_string).collect()
 }
 
 /// Encodes an allow list.
-pub(crate) fn allow_list(rules: &[SmolStr]) -> v1::Egress {
+pub fn allow_list(rules: &[SmolStr]) -> v1::Egress {
     v1::Egress { allow: texts(rules) }
 }
 
@@ -162,6 +164,7 @@ pub fn blob_ref(blob: StoredBlob) -> BlobRef {
     BlobRef { cluster: blob.cluster, id: blob.object }
 }
 
+/// Encodes the reference to a cluster image.
 pub fn cluster_image(image: &ClusterImage) -> v1::ClusterImage {
     v1::ClusterImage { namespace: image.namespace.to_string(), digest: image.digest.to_string() }
 }
@@ -191,11 +194,29 @@ pub fn checkpoint(checkpoint: &Checkpoint) -> v1::Checkpoint {
     }
 }
 
-/// Prefixes the error of a parsed name with its field.
-pub fn named<T>(field: &str, parsed: Result<T, InvalidName>) -> Result<T, String> {
-    parsed.map_err(|error| format!("{field}: {error}"))
+/// A field of an agent's message holds an invalid name.
+#[derive(Debug, thiserror::Error)]
+#[error("{field}: {error}")]
+pub struct FieldError {
+    field: &'static str,
+    error: InvalidName,
 }
 
+impl From<FieldError> for String {
+    fn from(error: FieldError) -> Self {
+        error.to_string()
+    }
+}
+
+/// Adds the name of the field to the error of parsing it.
+///
+/// # Errors
+/// If `parsed` is one.
+pub fn in_field<T>(field: &'static str, parsed: Result<T, InvalidName>) -> Result<T, FieldError> {
+    parsed.map_err(|error| FieldError { field, error })
+}
+
+/// Encodes an incarnation of an agent.
 pub fn incarnation(incarnation: Incarnation) -> v1::Incarnation {
     v1::Incarnation { ledger_id: incarnation.ledger.to_string(), start: incarnation.start }
 }

@@ -29,11 +29,11 @@ use super::reads::{ReadError, ReadIndexes};
 use super::replay::replay;
 use super::snapshots::SnapshotState;
 use super::state_machine::{Observers, StateMachine};
-use crate::config::Config;
 use crate::history::index::{self, SubjectIndex};
 use crate::history::{Elsewhere, History, Recorder};
 use crate::replica::{Replica, View};
 use crate::security::{NodeSecurity, SecurityError};
+use sandkeeper_control_settings::Config;
 
 mod confirm;
 mod copy_check;

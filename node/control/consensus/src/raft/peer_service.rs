@@ -45,9 +45,9 @@ use super::peers::{Admit, CONNECTION_WINDOW, KEEPALIVE, STREAM_WINDOW, names_clu
 use super::reads::Witness;
 use super::silence::{SilenceApi, SilenceReader};
 use super::transfer::{self, Announcement, TransferError};
-use crate::config::DEFAULT_UPLOAD_TIMEOUT;
 use crate::replica::WaitError;
 use crate::security::Port;
+use sandkeeper_control_settings::DEFAULT_UPLOAD_TIMEOUT;
 
 /// The default deadline of a membership change, which includes catching up.
 const MEMBERSHIP_TIMEOUT: Duration = Duration::from_mins(10);

@@ -22,8 +22,8 @@ use tokio::time::sleep;
 use tracing::{info, warn};
 
 pub use self::ports::Port;
-use crate::config::Config;
 use crate::replica::Replica;
+use sandkeeper_control_settings::Config;
 
 /// The least time between two checks of the state for a new mode or new revocations.
 const CHECK_INTERVAL: Duration = Duration::from_millis(50);

@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use futures::future::OptionFuture;
 use sandkeeper_control_consensus::history::History;
-use sandkeeper_control_consensus::metrics::{Metrics, OneLabel};
 use sandkeeper_control_consensus::raft::LeaderTerm;
 use sandkeeper_control_consensus::replica::{Replica, WaitError};
+use sandkeeper_control_metrics::{Metrics, OneLabel};
 use sandkeeper_failpoints::{Bug, planted};
 use sandkeeper_statemachine::{
     AccessEvent, AgentId, EgressEvent, Entry, Event, EventKind, Sandbox, SandboxId, SnapshotEvent,

@@ -8,7 +8,7 @@ use sandkeeper_proto::v1;
 use sandkeeper_statemachine::{EgressAuthority, Label, SandboxId, SandboxSpec, State};
 
 use crate::secrets::Secrets;
-use crate::wire::{egress_rules, egress_sources};
+use sandkeeper_control_wire::{egress_rules, egress_sources};
 
 /// The most certificates that are kept for one agent.
 const MAX_CERTIFICATES: usize = 256;

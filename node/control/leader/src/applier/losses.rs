@@ -4,10 +4,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::{join, join_all};
-use sandkeeper_control_consensus::metrics::Metrics;
 use sandkeeper_control_consensus::raft::LeaderTerm;
 use sandkeeper_control_consensus::replica::Replica;
 use sandkeeper_control_consensus::wall_clock::wall;
+use sandkeeper_control_metrics::Metrics;
 use sandkeeper_failpoints::{Mark, mark};
 use sandkeeper_statemachine::{
     Actor, Agent, AgentId, AgentStatus, Capabilities, Command, Incarnation, Request, State, Timestamp,

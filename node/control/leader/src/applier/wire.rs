@@ -14,8 +14,9 @@ use uuid::Uuid;
 use super::reconcile::{Actual, Heard, Unmanaged};
 use super::volumes;
 use crate::secrets::memory_keys;
-use crate::wire::{
-    allocated, allow_list, cluster_image, duration, mode_of, named, resources, wire_options, wire_probe,
+use sandkeeper_control_wire::{
+    allow_list, cluster_image, duration, host_ports, in_field, mode, mode_of, resources, wire_options,
+    wire_probe,
 };
 
 /// The command that creates a generation of a sandbox. `remaining` is its time to live in nanoseconds, if it expires.
@@ -29,8 +30,9 @@ pub(super) fn create_command(
 ) -> v1::CreateCommand {
     let spec = &sandbox.spec;
     let lifecycle = &sandbox.spec.lifecycle;
-    let (network, host_ports) =
-        sandbox.allocation(generation).map(|held| allocated(&held.connection)).unwrap_or_default();
+    let connection = sandbox.allocation(generation).map(|held| &held.connection);
+    let network = connection.map_or(0, |connection| mode(connection.mode).into());
+    let host_ports = connection.map(host_ports).unwrap_or_default();
     v1::CreateCommand {
         traceparent: String::new(),
         sandbox_id: sandbox.id.to_string(),
@@ -114,7 +116,7 @@ pub(super) fn idle_timeout_millis(sandbox: &Sandbox) -> u64 {
 
 /// Decodes a report. Fails if it is malformed.
 pub(super) fn heard(report: &v1::SandboxReport) -> Result<(SandboxId, Heard), String> {
-    let id: SandboxId = named("report.sandbox_id", report.sandbox_id.parse())?;
+    let id: SandboxId = in_field("report.sandbox_id", report.sandbox_id.parse())?;
     let origin = match report.origin() {
         v1::SandboxOrigin::Unspecified | v1::SandboxOrigin::Ours => {
             return Ok((id, Heard::Ours(actual(report)?)));

@@ -48,9 +48,9 @@ pub(crate) use queue::{QUIET_BACKLOG, QUIET_RESERVE};
 pub use reporter::ReporterId;
 use sandkeeper_async::discard;
 use sandkeeper_control_consensus::clock::{Clocks, LeaderClock};
-use sandkeeper_control_consensus::metrics::Metrics;
 use sandkeeper_control_log::raft_types::{Applied, EntryData};
 use sandkeeper_control_log::storage::space::{DiskSpace, LowDisks};
+use sandkeeper_control_metrics::Metrics;
 use sandkeeper_failpoints::{Bug, Mark, mark, planted};
 use sandkeeper_statemachine::{
     AccessCommand, Actor, Command, Draft, Outcome, Rejection, Request, Revision, State, Term,

@@ -19,8 +19,8 @@ use std::time::Duration;
 
 use parking_lot::RwLock;
 use sandkeeper_async::try_blocking;
-use sandkeeper_control_consensus::config::Config;
 use sandkeeper_control_consensus::raft::RaftNode;
+use sandkeeper_control_settings::Config;
 use sandkeeper_pki::files::SECRETS_KEY;
 use sandkeeper_proto::redaction::Redactor;
 use sandkeeper_statemachine::{SandboxSpec, State, TextMap};

@@ -8,7 +8,7 @@ use tokio::time::{Instant, sleep};
 use tracing::{error, info, warn};
 
 use super::{Failure, Inspector, READ_DEADLINE, RECHECK, RETRY, StoreTasks};
-use crate::wire::catalog_request;
+use sandkeeper_control_wire::catalog_request;
 
 /// The most collections in each namespace before a pause. Each removes up to a thousand items.
 const ROUNDS: usize = 16;

@@ -16,7 +16,7 @@ use tracing::error;
 use uuid::Uuid;
 
 use crate::commands::Commands;
-use crate::wire::{blob_ref, stored};
+use sandkeeper_control_wire::{blob_ref, stored};
 
 /// How long a command, and the read after it, may take.
 const DEADLINE: Duration = Duration::from_secs(10);

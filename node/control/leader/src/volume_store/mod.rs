@@ -15,9 +15,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use sandkeeper_control_consensus::clock::Clocks;
-use sandkeeper_control_consensus::config::Config;
-use sandkeeper_control_consensus::metrics::Metrics;
 use sandkeeper_control_consensus::raft::{RaftNode, while_leading};
+use sandkeeper_control_metrics::Metrics;
+use sandkeeper_control_settings::Config;
 use sandkeeper_statemachine::State;
 use sandkeeper_store::{CheckpointRef, Store};
 use tokio::time::{Instant, sleep};
@@ -29,7 +29,7 @@ pub use self::inspect::{Failure, Finding, Inspector};
 pub use self::search::is_search_due;
 use crate::commands::Commands;
 use crate::decider::LeaderKnowledge;
-use crate::wire::stored;
+use sandkeeper_control_wire::stored;
 
 /// How long a linearizable read may take.
 const READ_DEADLINE: Duration = Duration::from_secs(10);

@@ -9,7 +9,7 @@ use tokio::time::{Instant, sleep};
 use tracing::warn;
 
 use super::{RECHECK, StoreTasks, referenced};
-use crate::wire::blob_ref;
+use sandkeeper_control_wire::blob_ref;
 
 /// How often a pending replacement looks for open uploads. Looking can visit every volume.
 const POLL: Duration = Duration::from_millis(500);

@@ -14,9 +14,9 @@ use tokio::time::Instant;
 use tonic::Code;
 
 use super::rig::{Running, Site, all_equal, cluster, leader, soon, write};
-use crate::config::Config;
 use crate::raft::bootstrap::{Entered, enter};
 use crate::raft::node::{ProposeError, Role};
+use sandkeeper_control_settings::Config;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn three_nodes_write_and_read_and_are_equal() {

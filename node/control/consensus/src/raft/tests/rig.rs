@@ -28,11 +28,11 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tonic::{Status, Streaming};
 
-use crate::config::Config;
 use crate::raft::RaftNode;
 use crate::raft::bootstrap::{BootstrapError, Entered, announce_addresses, enter};
 use crate::raft::node::{Disk, ProposeError, StartError};
 use crate::raft::peer_service::{EventFinder, Forwarder, PeerApi};
+use sandkeeper_control_settings::Config;
 
 /// Only a test that fails waits this long.
 const TIMEOUT: Duration = Duration::from_mins(1);

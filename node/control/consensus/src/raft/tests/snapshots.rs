@@ -8,10 +8,10 @@ use test_wait::eventually;
 use tonic::Code;
 
 use super::rig::{Running, Site, add_learner, all_equal, cluster, leader, write};
-use crate::config::Config;
 use crate::history::HistoryError;
 use crate::raft::codec;
 use crate::raft::transfer::{Announcement, TransferHead};
+use sandkeeper_control_settings::Config;
 
 /// So few that a node that was down finds its missing entries purged.
 const RETAINED: u64 = 20;

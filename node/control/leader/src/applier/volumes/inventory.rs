@@ -11,7 +11,7 @@ use sandkeeper_statemachine::{
 use sandkeeper_store::{CheckpointRef, Target};
 use uuid::Uuid;
 
-use crate::wire::named;
+use sandkeeper_control_wire::in_field;
 
 /// The most copies of one agent that the leader considers. The agent keeps the others, because they get no order.
 pub(super) const MAX_COPIES: usize = 4_096;
@@ -94,8 +94,7 @@ impl Inventory {
         for volume in &changed {
             copies.extract_if((*volume, Uuid::nil())..=(*volume, Uuid::max()), |_, _| true).for_each(drop);
         }
-        let named =
-            std::mem::take(&mut self.copies).into_iter().filter(|((volume, _), _)| changed.contains(volume));
+        let named = std::mem::take(&mut self.copies).into_iter().filter(|((volume, _), _)| changed.contains(volume));
         copies.extend(named.take(MAX_COPIES - copies.len()));
         self.copies = copies;
         Some(changed)
@@ -135,11 +134,11 @@ fn repair(wire: v1::RepairOffer, cluster: Uuid) -> Result<(String, Uuid, Option<
 
 fn copy(wire: v1::VolumeCopy, cluster: Uuid) -> Result<ReportedCopy, String> {
     let id = uuid("copy.copy_id", &wire.copy_id)?;
-    let namespace = named("copy.namespace", wire.namespace.parse())?;
+    let namespace = in_field("copy.namespace", wire.namespace.parse())?;
     let copy = LocalCopy {
         id,
         volume: uuid("copy.volume_id", &wire.volume_id)?,
-        name: named("copy.name", VolumeName::parse(namespace, &wire.name))?,
+        name: in_field("copy.name", VolumeName::parse(namespace, &wire.name))?,
         cluster: uuid("copy.cluster_id", &wire.cluster_id)?,
         pin: Timestamp(wire.pin),
         size_bytes: wire.size_bytes,

@@ -17,7 +17,7 @@ use sandkeeper_statemachine::{
 use uuid::Uuid;
 
 pub(super) use self::inventory::Inventory;
-use crate::wire::{checkpoint, volume_kind};
+use sandkeeper_control_wire::{checkpoint, volume_kind};
 
 /// The most dependent checkpoints in one order and in one plan, which must fit into a message.
 const DEPENDENTS_PER_COPY: usize = 8;

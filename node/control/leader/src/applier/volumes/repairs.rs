@@ -7,7 +7,7 @@ use sandkeeper_statemachine::{REPAIRS_SINCE, Reference, State, VolumeCommand};
 use uuid::Uuid;
 
 use super::inventory::{Inventory, MAX_ORDERS};
-use crate::wire::{checkpoint, stored};
+use sandkeeper_control_wire::{checkpoint, stored};
 
 /// The most copies in one order.
 const MAX_SOURCES: usize = 4;

@@ -7,7 +7,7 @@ use super::Worker;
 use crate::applier::reconcile::SentKind;
 use crate::applier::wire;
 use crate::traces;
-use crate::wire::{PAUSE, resources};
+use sandkeeper_control_wire::{PAUSE, resources};
 
 /// Replaces [`PAUSE`] for an agent of the first release, which lacks it. Not every `sleep` accepts `infinity`.
 const SLEEP: [&str; 2] = ["sleep", "2147483647"];

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use sandkeeper_control_consensus::metrics::CallLabels;
+use sandkeeper_control_metrics::CallLabels;
 use sandkeeper_proto::v1::server_message::Body;
 use sandkeeper_proto::v1::{self};
 use sandkeeper_statemachine::{
@@ -53,7 +53,7 @@ impl Worker {
         let limits = sandbox.spec.template.resources;
         SentSettings {
             resources: (limits != Resources::default() && self.can_resize())
-                .then(|| crate::wire::resources(limits)),
+                .then(|| sandkeeper_control_wire::resources(limits)),
             generation,
             expire_time: sandbox.end_time(),
             lease: wire::lease(sandbox),
@@ -179,7 +179,7 @@ impl Worker {
         let message = v1::ServerMessage {
             term: self.term,
             sequence: self.sequence + 1,
-            incarnation: Some(crate::wire::incarnation(self.session.spec.incarnation)),
+            incarnation: Some(sandkeeper_control_wire::incarnation(self.session.spec.incarnation)),
             body: Some(body),
         };
         self.session.outbox.try_send(Ok(message)).ok()?;

@@ -13,7 +13,7 @@ use sandkeeper_store::{CheckpointRef, Error, Store, StoreUrl};
 use tokio::sync::{Mutex, Semaphore};
 use uuid::Uuid;
 
-use crate::wire::stored;
+use sandkeeper_control_wire::stored;
 
 /// The most checkpoints whose digests are verified at a time.
 const CONCURRENT_MANIFESTS: usize = 16;
