@@ -12,7 +12,7 @@ use uuid::Uuid;
 
 use super::Api;
 use super::call::Call;
-use super::convert::target::only_sandbox_ref;
+use super::convert::sandbox::target::only_sandbox_ref;
 use super::convert::{Fields, MAX_REQUEST_BYTES, invalid};
 use super::status::{Problem, rejected};
 

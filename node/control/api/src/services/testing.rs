@@ -13,7 +13,8 @@ use sandkeeper_proto::v1;
 use sandkeeper_statemachine::{Actor, Digest, RequestKey, Revision, SandboxId};
 use test_lives::world::World;
 
-use super::convert::{Retention, create};
+use super::convert::Retention;
+use super::convert::sandbox::create;
 
 pub(crate) const RETENTION: Retention =
     Retention { caller: Duration::from_mins(10), server: Duration::from_mins(1) };

@@ -8,7 +8,7 @@ use sandkeeper_proto::v1::BackupCondition;
 use sandkeeper_statemachine::{BACKUPS_SINCE, BackupSettings, Rejection, State, Timestamp};
 use sandkeeper_store::StoreUrl;
 
-use super::create::duration;
+use super::sandbox::create::duration;
 use super::{Fields, invalid, nanos};
 
 /// Beyond two intervals, a backup may be this late before it is overdue.

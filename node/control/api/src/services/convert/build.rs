@@ -13,7 +13,8 @@ use uuid::Uuid;
 
 use super::job::nanos_or;
 use super::paging::{PageSizes, Paging};
-use super::{Fields, create, template};
+use super::sandbox::create;
+use super::{Fields, template};
 
 const PAGE_SIZES: PageSizes = PageSizes { default: 100, max: 100 };
 const SECOND: i64 = 1_000_000_000;

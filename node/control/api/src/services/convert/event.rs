@@ -9,7 +9,8 @@ use sandkeeper_statemachine::{
     JobEvent, Label, Rejection, Revision, SandboxId, SshEvent, TemplateChange, Timestamp, VolumeName,
 };
 
-use super::{Fields, sandbox, volume_event};
+use super::volume::event as volume_event;
+use super::{Fields, sandbox};
 
 /// Selects the events that match every field that is set.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

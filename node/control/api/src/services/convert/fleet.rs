@@ -13,9 +13,10 @@ use sandkeeper_statemachine::{
     Drain, Incarnation, Phase, Rejection, Request, State,
 };
 
-use super::create::duration;
-use super::target::agent_id;
-use super::{Fields, Retention, invalid, nanos, network};
+use super::sandbox::create::duration;
+use super::sandbox::network;
+use super::sandbox::target::agent_id;
+use super::{Fields, Retention, invalid, nanos};
 
 /// Decodes a cordon.
 ///

@@ -10,7 +10,6 @@ pub(crate) mod access;
 pub(crate) mod backups;
 pub(crate) mod build;
 pub(crate) mod cluster;
-pub(crate) mod create;
 pub(crate) mod egress;
 pub(crate) mod event;
 pub(crate) mod exec;
@@ -18,27 +17,15 @@ mod fields;
 pub mod fleet;
 pub(crate) mod image;
 pub(crate) mod job;
-mod job_judging;
-mod job_options;
-pub(crate) mod lifecycle;
-pub(crate) mod list;
-pub(crate) mod many;
 pub(crate) mod namespace;
-pub(crate) mod network;
-mod options;
 mod paging;
 pub(crate) mod quota;
 pub mod sandbox;
-pub(crate) mod sandbox_request;
 pub(crate) mod ssh_key;
-pub(crate) mod target;
 pub(crate) mod template;
 #[cfg(test)]
 mod tests;
 pub mod volume;
-mod volume_event;
-pub(crate) mod volume_list;
-pub(crate) mod volume_request;
 
 use std::time::Duration;
 

@@ -6,6 +6,8 @@ use sandkeeper_statemachine::Label;
 
 use super::Fields;
 
+/// The default number of sandboxes, volumes or volume snapshots in a page.
+pub(super) const DEFAULT_PAGE_SIZE: u32 = 500;
 /// The most items that a filter examines for one page.
 const MAX_EXAMINED: usize = 16_384;
 

@@ -16,7 +16,8 @@ use uuid::Uuid;
 
 use super::paging::{PageSizes, Paging};
 use super::sandbox::wire_failure_policy;
-use super::{Fields, Retention, create, network, non_zero, options};
+use super::sandbox::{create, network, options};
+use super::{Fields, Retention, non_zero};
 
 const PAGE_SIZES: PageSizes = PageSizes { default: 100, max: 500 };
 /// A page ends with the template that exceeds this size, so that it fits gRPC's default limit of 4 MiB.

@@ -14,7 +14,7 @@ use sandkeeper_statemachine::{
 use tonic::{Request, Response, Status};
 
 use super::call::{Call, DEFAULT_DEADLINE};
-use super::convert::target::only_sandbox_ref;
+use super::convert::sandbox::target::only_sandbox_ref;
 use super::convert::{Fields, egress as convert};
 use super::status::{Answer, rejected};
 use super::{Api, Read};

@@ -7,7 +7,7 @@ use tonic::Status;
 
 use crate::services::Api;
 use crate::services::call::Call;
-use crate::services::convert::{many, sandbox as convert};
+use crate::services::convert::sandbox::{self as convert, many};
 use crate::services::status::{fault, rejected, wait};
 
 impl Api {

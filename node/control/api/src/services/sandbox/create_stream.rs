@@ -27,7 +27,7 @@ use tonic::Status;
 use super::strong_key;
 use crate::access::audit;
 use crate::services::call::{DEFAULT_DEADLINE, DEFAULT_LONG_DEADLINE};
-use crate::services::convert::many::{Opening, in_stream, opening};
+use crate::services::convert::sandbox::many::{Opening, in_stream, opening};
 use crate::services::convert::{Retention, invalid, nanos};
 use crate::services::event::watch::outgoing;
 use crate::services::scope::{Namespaced, Scope};

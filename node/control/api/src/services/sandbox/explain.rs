@@ -9,7 +9,7 @@ use super::wait::leaving;
 use crate::services::call::Call;
 use crate::services::convert::event::Filter;
 use crate::services::convert::sandbox::never_seen;
-use crate::services::convert::target::only_sandbox_ref;
+use crate::services::convert::sandbox::target::only_sandbox_ref;
 use crate::services::status::{fault, history as history_status, rejected};
 use crate::services::{Api, Read};
 

@@ -15,7 +15,7 @@ use tonic::{Code, Status};
 
 use super::pages::PageToken;
 use super::scan;
-use crate::services::convert::list::{Filter, checksum, page_size, start_order};
+use crate::services::convert::sandbox::list::{Filter, checksum, page_size, start_order};
 use crate::services::status::{Problem, rejected, shutting_down};
 use crate::services::{Api, Read};
 

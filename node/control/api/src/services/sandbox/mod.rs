@@ -28,8 +28,9 @@ use tokio::time::Instant;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::call::{Call, DEFAULT_CHECKPOINT_DEADLINE, DEFAULT_DEADLINE, DEFAULT_LONG_DEADLINE};
-use super::convert::target::only_sandbox_ref;
-use super::convert::{Retention, create, sandbox as convert, sandbox_request};
+use super::convert::Retention;
+use super::convert::sandbox::target::only_sandbox_ref;
+use super::convert::sandbox::{self as convert, create, request as sandbox_request};
 use super::scope::Namespaced;
 use super::status::{Answer, fault, rejected};
 use super::{Api, Read};

@@ -7,8 +7,8 @@ use sandkeeper_statemachine::{Sandbox, SandboxId, StartOrder, StartPosition, Sta
 use tokio::task::yield_now;
 use uuid::Uuid;
 
-use crate::services::convert::list::Filter;
 use crate::services::convert::sandbox as convert;
+use crate::services::convert::sandbox::list::Filter;
 
 /// A page ends with the sandbox that exceeds this size. gRPC clients accept 4 MiB by default.
 pub(in crate::services) const MAX_PAGE_BYTES: usize = 3 * 1024 * 1024;

@@ -14,7 +14,7 @@ use tonic::Status;
 
 use crate::services::Api;
 use crate::services::call::Call;
-use crate::services::convert::{sandbox as convert, sandbox_request};
+use crate::services::convert::sandbox::{self as convert, request as sandbox_request};
 use crate::services::status::{Problem, rejected};
 
 /// The outcome of a STRONG create.

@@ -17,7 +17,7 @@ use tonic::{Request, Status};
 
 pub(super) use self::requests::Namespaced;
 use super::call::Call;
-use super::convert::target::find;
+use super::convert::sandbox::target::find;
 use super::status::Problem;
 use crate::access::{Caller, audit};
 

@@ -15,7 +15,7 @@ use super::tunnel::{Route, relay};
 use crate::services::Api;
 use crate::services::call::Call;
 use crate::services::convert::invalid;
-use crate::services::convert::target::only_sandbox_ref;
+use crate::services::convert::sandbox::target::only_sandbox_ref;
 use crate::services::status::{Problem, rejected};
 
 type Logs = BoxStream<'static, Result<v1::StreamLogsResponse, Status>>;

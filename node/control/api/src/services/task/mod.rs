@@ -41,7 +41,7 @@ use super::call::{Call, DEFAULT_DEADLINE};
 use super::catalog::commit::is_committing;
 use super::convert::exec::exec_task;
 use super::convert::invalid;
-use super::convert::target::only_sandbox_ref;
+use super::convert::sandbox::target::only_sandbox_ref;
 use super::scope::Namespaced;
 use super::status::{Problem, rejected};
 use crate::access::audit;

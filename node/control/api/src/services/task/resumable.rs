@@ -31,7 +31,7 @@ use crate::services::Api;
 use crate::services::call::{Call, DEFAULT_DEADLINE};
 use crate::services::convert::exec::no_task;
 use crate::services::convert::invalid;
-use crate::services::convert::target::only_sandbox_ref;
+use crate::services::convert::sandbox::target::only_sandbox_ref;
 use crate::services::status::{Problem, refusal, rejected, shutting_down, unavailable};
 
 const MAX_TASK_ID_BYTES: usize = 128;

@@ -8,7 +8,7 @@ use tonic::Status;
 use crate::services::Api;
 use crate::services::call::Call;
 use crate::services::convert::event::Filter;
-use crate::services::convert::target::only_sandbox_ref;
+use crate::services::convert::sandbox::target::only_sandbox_ref;
 use crate::services::status::{history, rejected};
 
 /// How many of a sandbox's last allocations are searched.

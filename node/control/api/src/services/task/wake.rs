@@ -18,7 +18,7 @@ use super::failure::failure_of;
 use super::tunnel::RESPONSE_MARGIN;
 use crate::services::Api;
 use crate::services::call::Call;
-use crate::services::convert::sandbox_request;
+use crate::services::convert::sandbox::request as sandbox_request;
 use crate::services::status::rejected;
 
 /// How long after the start of a task an earlier idle report may still suspend its sandbox.

@@ -14,8 +14,8 @@ use verify::ResultStream;
 
 use super::Api;
 use super::call::{Call, DEFAULT_CHECKPOINT_DEADLINE, DEFAULT_DEADLINE};
-use super::convert::volume_list::{SnapshotQuery, VolumeQuery};
-use super::convert::volume_request as convert;
+use super::convert::volume::list::{SnapshotQuery, VolumeQuery};
+use super::convert::volume::request as convert;
 use super::status::{self, Answer, Problem, fault, rejected};
 
 /// The header and the volume of a response.

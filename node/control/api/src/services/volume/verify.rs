@@ -22,7 +22,7 @@ use uuid::Uuid;
 use crate::services::Api;
 use crate::services::call::Call;
 use crate::services::convert::volume::inherited_from;
-use crate::services::convert::volume_request::to_verify;
+use crate::services::convert::volume::request::to_verify;
 use crate::services::status::{Problem, rejected};
 
 /// The most of these calls that one node serves at a time.

@@ -8,10 +8,10 @@ use test_fuzz::{fuzz, fuzz_text};
 use test_lives::world::World;
 
 use super::{actor, cpu, good, one, templates};
-use crate::services::convert::volume_list::{SnapshotQuery, VolumeQuery};
-use crate::services::convert::{
-    build, create, event, exec, fleet, job, list, many, sandbox_request, template, volume_request,
-};
+use crate::services::convert::sandbox::{create, list, many, request as sandbox_request};
+use crate::services::convert::volume::list::{SnapshotQuery, VolumeQuery};
+use crate::services::convert::volume::request as volume_request;
+use crate::services::convert::{build, event, exec, fleet, job, template};
 use crate::services::testing::{RETENTION, WorldExt as _};
 
 /// Whether `bytes` are an `M` that `convert` accepts.

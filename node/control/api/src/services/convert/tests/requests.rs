@@ -11,8 +11,9 @@ use sandkeeper_statemachine::{Command, Expiry, Mode, Rejection, Request, Sandbox
 use test_lives::world::{World, agent};
 
 use super::{actor, cpu, good, one};
-use crate::services::convert::create::{DEFAULT_CAPACITY_TIMEOUT_NANOS, create};
-use crate::services::convert::{fleet, freshness, sandbox_request};
+use crate::services::convert::sandbox::create::{DEFAULT_CAPACITY_TIMEOUT_NANOS, create};
+use crate::services::convert::sandbox::request as sandbox_request;
+use crate::services::convert::{fleet, freshness};
 use crate::services::testing::RETENTION;
 
 fn fields(refused: Result<Request, Rejection>) -> Vec<String> {

@@ -3,7 +3,7 @@
 use sandkeeper_proto::v1;
 use sandkeeper_statemachine::{AgentId, Label, Rejection, Sandbox, SandboxName, SandboxRef, State, Target};
 
-use super::{Fields, non_zero};
+use crate::services::convert::{Fields, invalid, non_zero};
 
 /// Decodes a reference. If it is invalid, records a violation and returns `None`.
 pub(crate) fn sandbox_ref(fields: &mut Fields, wire: Option<&v1::SandboxRef>) -> Option<SandboxRef> {
@@ -44,7 +44,7 @@ pub(crate) fn only_sandbox_ref(wire: Option<&v1::SandboxRef>) -> Result<SandboxR
     let mut fields = Fields::default();
     let found = sandbox_ref(&mut fields, wire);
     fields.done()?;
-    found.ok_or_else(|| super::invalid("ref", "must name a sandbox"))
+    found.ok_or_else(|| invalid("ref", "must name a sandbox"))
 }
 
 /// Decodes a reference and its expected revision.

@@ -1,5 +1,8 @@
 //! Jobs: decoding their requests and results, and encoding them.
 
+mod judging;
+mod options;
+
 use std::mem::take;
 
 use prost::Message;
@@ -11,8 +14,9 @@ use sandkeeper_statemachine::{
     Phase, Rejection, Request, SandboxId, State, Verdict, check_job,
 };
 
-use super::lifecycle::nanos_of;
-use super::{Fields, Retention, create, job_options};
+use super::sandbox::create;
+use super::sandbox::lifecycle::nanos_of;
+use super::{Fields, Retention};
 
 const DEFAULT_RETENTION: i64 = 3_600_000_000_000;
 const VERDICTS: [(Verdict, v1::JobStatus); 5] = [
@@ -39,7 +43,7 @@ pub(crate) fn submit(
     sandbox.spec.name.namespace = namespace;
     fields.take_in("sandbox.", own);
     let mut input = input(&mut fields, wire.task.unwrap_or_default());
-    input.note = job_options::note(&mut fields, wire.tag, wire.attachment.as_ref()).map(Into::into);
+    input.note = options::note(&mut fields, wire.tag, wire.attachment.as_ref()).map(Into::into);
     input.callback = (!wire.callback_url.is_empty()).then(|| JobCallback::new(wire.callback_url).into());
     let retention = nanos_or(wire.retention, DEFAULT_RETENTION);
     fields.check(check_job(&input, retention));
@@ -79,13 +83,13 @@ fn input(fields: &mut Fields, mut wire: v1::JobTask) -> JobInput {
         file
     };
     let mut input = JobInput::default();
-    job_options::fill_defaults(&mut wire);
+    options::fill_defaults(&mut wire);
     input.command = take(&mut wire.command);
     input.user = wire.user.clone();
     input.time_limit = nanos_or(wire.time_limit, 0);
     input.output_limit = wire.output_limit;
-    if job_options::are_needed(&wire) {
-        input.options = Some(job_options::decode(fields, wire).into());
+    if options::are_needed(&wire) {
+        input.options = Some(options::decode(fields, wire).into());
     } else {
         input.stdin = Blob(wire.stdin.into());
         input.files = wire.files.into_iter().map(file).collect();

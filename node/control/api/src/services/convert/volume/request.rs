@@ -8,7 +8,7 @@ use sandkeeper_statemachine::{
 };
 use uuid::Uuid;
 
-use super::{Fields, Retention, non_zero};
+use crate::services::convert::{Fields, Retention, non_zero};
 
 /// The most names in a request to verify.
 const MAX_VERIFIED_NAMES: usize = 1_000;
@@ -156,7 +156,10 @@ pub(crate) fn delete_snapshot(
 }
 
 /// Decodes the volumes of a create. `None` if it has none, so that older cluster versions accept it.
-pub(super) fn of_create(fields: &mut Fields, wire: &v1::CreateSandboxRequest) -> Option<Box<VolumeRequests>> {
+pub(in crate::services::convert) fn of_create(
+    fields: &mut Fields,
+    wire: &v1::CreateSandboxRequest,
+) -> Option<Box<VolumeRequests>> {
     if wire.volumes.is_empty() && wire.home.is_none() && wire.disk.is_none() {
         return None;
     }

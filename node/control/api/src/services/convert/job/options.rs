@@ -12,9 +12,9 @@ use sandkeeper_statemachine::{
     BlobDigest, JobNote, JobOptions, MAX_JOB_FILES, MAX_JOB_OUTPUT_BYTES, Payload, RunMemory,
 };
 
-use super::Fields;
-use super::job_judging::{self, MAX_CASES, MAX_PASSES};
-use super::lifecycle::nanos_of;
+use super::judging::{self, MAX_CASES, MAX_PASSES};
+use crate::services::convert::Fields;
+use crate::services::convert::sandbox::lifecycle::nanos_of;
 
 const SECOND: i64 = 1_000_000_000;
 const MIB: u64 = 1 << 20;
@@ -78,7 +78,7 @@ pub(super) fn decode(fields: &mut Fields, mut task: v1::JobTask) -> JobOptions {
     }
     let time_limit = task.time_limit.as_ref().and_then(nanos_of).unwrap_or(0).clamp(0, MAX_TIME);
     check_limits(fields, &task, time_limit);
-    job_judging::check(fields, &task);
+    judging::check(fields, &task);
 
     let mut checker = Checker::new(fields);
     checker.blob("task.stdin_blob", &task.stdin, task.stdin_blob.as_ref());

@@ -6,9 +6,8 @@ use sandkeeper_statemachine::{
     VolumeSnapshot,
 };
 
-use super::Fields;
-use super::list::DEFAULT_PAGE_SIZE;
-use super::paging::{PageSizes, Paging};
+use crate::services::convert::Fields;
+use crate::services::convert::paging::{DEFAULT_PAGE_SIZE, PageSizes, Paging};
 
 /// An item takes less than 2 KiB.
 const PAGE_SIZES: PageSizes = PageSizes { default: DEFAULT_PAGE_SIZE, max: 1_000 };

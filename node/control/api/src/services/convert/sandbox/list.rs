@@ -9,12 +9,11 @@ use sandkeeper_statemachine::{
     AgentId, Facet, Label, Phase, Rejection, Sandbox, Search, StartOrder, StartPosition,
 };
 
-use super::Fields;
-use super::sandbox::{phase, phases};
+use super::{phase, phases};
 use crate::selector::{Selector, Term, Test};
+use crate::services::convert::Fields;
+use crate::services::convert::paging::DEFAULT_PAGE_SIZE;
 
-/// The default number of sandboxes per page.
-pub const DEFAULT_PAGE_SIZE: u32 = 500;
 /// The maximum number of sandboxes per page.
 pub const MAX_PAGE_SIZE: u32 = 5_000;
 /// The most values of an `in` term that is looked up in the index. A longer term is only checked.

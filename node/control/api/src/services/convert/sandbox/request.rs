@@ -8,11 +8,11 @@ use sandkeeper_statemachine::{
 };
 
 use super::create::{self, DEFAULT_CAPACITY_TIMEOUT_NANOS, failure_policy, recovery_timeout};
-use super::egress::{allow, deny, headers};
 use super::lifecycle::time;
-use super::sandbox::phases;
 use super::target::{sandbox_ref, target};
-use super::{Fields, Retention, invalid, options};
+use super::{options, phases};
+use crate::services::convert::egress::{allow, deny, headers};
+use crate::services::convert::{Fields, Retention, invalid};
 
 /// Decodes an update.
 ///

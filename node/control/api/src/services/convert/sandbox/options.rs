@@ -7,13 +7,16 @@ use sandkeeper_statemachine::{
 };
 
 use super::lifecycle::{nanos_of, time};
-use super::{Fields, egress};
+use crate::services::convert::{Fields, egress};
 
 /// The `resume_ttl` of a request that has no `ttl` either.
 const DEFAULT_RESUME_TTL: i64 = 300 * NANOS_PER_SECOND;
 
 /// Decodes the options of a create.
-pub(super) fn of_create(fields: &mut Fields, wire: &v1::CreateSandboxRequest) -> SandboxOptions {
+pub(in crate::services::convert) fn of_create(
+    fields: &mut Fields,
+    wire: &v1::CreateSandboxRequest,
+) -> SandboxOptions {
     let mut options = SandboxOptions::default();
     options.no_init = wire.no_init;
     options.allow_setuid = wire.allow_setuid;
@@ -46,7 +49,7 @@ pub(super) fn of_create(fields: &mut Fields, wire: &v1::CreateSandboxRequest) ->
 }
 
 /// Decodes an expiry policy. `ttl` is that of the same request.
-pub(super) fn expiry_policy(
+pub(in crate::services::convert) fn expiry_policy(
     fields: &mut Fields,
     wire: &v1::SandboxOptions,
     ttl: Option<i64>,
@@ -112,7 +115,7 @@ fn idle_policy(fields: &mut Fields, wire: v1::IdlePolicy) -> Option<IdlePolicy> 
 }
 
 /// Encodes an idle policy.
-pub(super) fn idle(policy: IdlePolicy) -> v1::IdlePolicy {
+pub(in crate::services::convert) fn idle(policy: IdlePolicy) -> v1::IdlePolicy {
     let action =
         if policy.action == IdleAction::Stop { v1::IdleAction::Stop } else { v1::IdleAction::Suspend };
     v1::IdlePolicy { timeout: Some(duration(policy.timeout)), action: action.into() }

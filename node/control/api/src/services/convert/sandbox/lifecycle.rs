@@ -6,13 +6,16 @@ use sandkeeper_proto::v1::probe::Check as WireCheck;
 use sandkeeper_proto::v1::{self};
 use sandkeeper_statemachine::{Check, Lifecycle, Probe};
 
-use super::Fields;
+use crate::services::convert::Fields;
 
 /// The default interval and timeout of a probe, in nanoseconds. It matches the Kubernetes probe timeout.
 const DEFAULT_PROBE_NANOS: i64 = NANOS_PER_SECOND;
 
 /// Decodes the lifecycle settings of a create.
-pub(super) fn lifecycle(fields: &mut Fields, wire: &mut v1::CreateSandboxRequest) -> Lifecycle {
+pub(in crate::services::convert) fn lifecycle(
+    fields: &mut Fields,
+    wire: &mut v1::CreateSandboxRequest,
+) -> Lifecycle {
     let mut time =
         |field: &str, given: Option<WireDuration>| given.and_then(|given| time(fields, field, &given));
     let start_timeout = time("start_timeout", wire.start_timeout);
@@ -51,7 +54,11 @@ fn probe(fields: &mut Fields, wire: v1::Probe) -> Option<Probe> {
 
 /// Decodes a duration, which may be 0, to nanoseconds. Records a violation if it is invalid. The core checks
 /// the maximum.
-pub(super) fn time(fields: &mut Fields, field: &str, wire: &WireDuration) -> Option<i64> {
+pub(in crate::services::convert) fn time(
+    fields: &mut Fields,
+    field: &str,
+    wire: &WireDuration,
+) -> Option<i64> {
     let nanos = nanos_of(wire);
     fields.require(nanos.is_some(), field, "must be a valid, non-negative duration");
     nanos
@@ -59,7 +66,7 @@ pub(super) fn time(fields: &mut Fields, field: &str, wire: &WireDuration) -> Opt
 
 /// A duration in nanoseconds, or `None` if it is negative or invalid. In a valid one, both parts have the
 /// same sign and `nanos` is below one second.
-pub(super) fn nanos_of(wire: &WireDuration) -> Option<i64> {
+pub(in crate::services::convert) fn nanos_of(wire: &WireDuration) -> Option<i64> {
     let normal = (0..NANOS_PER_SECOND).contains(&wire.nanos.into()) && wire.seconds >= 0;
     let seconds = wire.seconds.checked_mul(NANOS_PER_SECOND).filter(|_| normal)?;
     seconds.checked_add(wire.nanos.into())

@@ -1,5 +1,9 @@
 //! Encodes volumes and volume snapshots, as far as the replicated state knows them.
 
+pub(super) mod event;
+pub(crate) mod list;
+pub(crate) mod request;
+
 use sandkeeper_control_leader::wire::{checkpoint, stored, volume_kind};
 use sandkeeper_proto::v1;
 use sandkeeper_statemachine::{

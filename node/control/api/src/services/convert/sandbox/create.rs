@@ -15,7 +15,9 @@ use sandkeeper_statemachine::{
 };
 
 use super::lifecycle::{lifecycle, nanos_of};
-use super::{Fields, Retention, network, options, volume_request};
+use super::{network, options};
+use crate::services::convert::volume::request as volume_request;
+use crate::services::convert::{Fields, Retention};
 /// The default time that a create waits for capacity, in nanoseconds: one hour.
 pub const DEFAULT_CAPACITY_TIMEOUT_NANOS: i64 = 3600 * NANOS_PER_SECOND;
 
@@ -39,7 +41,7 @@ pub(crate) fn create(
 }
 
 /// Decodes a create except for its request id, and records violations in `fields`.
-pub(super) fn what(
+pub(in crate::services::convert) fn what(
     fields: &mut Fields,
     mut wire: v1::CreateSandboxRequest,
     request_id: RequestId,
@@ -140,7 +142,10 @@ fn from_template(fields: &mut Fields, wire: &v1::CreateSandboxRequest) -> Option
 }
 
 /// Decodes secrets that `services/seal.rs` has sealed.
-pub(super) fn sealed(fields: &mut Fields, secrets: BTreeMap<String, String>) -> Option<TextMap> {
+pub(in crate::services::convert) fn sealed(
+    fields: &mut Fields,
+    secrets: BTreeMap<String, String>,
+) -> Option<TextMap> {
     // A handler that forgets to seal must not put values into the log.
     fields.require(
         secrets.values().all(|text| is_sealed(text)),
@@ -157,14 +162,14 @@ fn mode(fields: &mut Fields, value: i32) -> Mode {
     }
 }
 
-pub(super) fn failure_policy(fields: &mut Fields, value: i32) -> FailurePolicy {
+pub(in crate::services::convert) fn failure_policy(fields: &mut Fields, value: i32) -> FailurePolicy {
     match fields.enum_value("failure_policy", value) {
         Some(v1::FailurePolicy::AutoRecreate) => FailurePolicy::AutoRecreate,
         Some(v1::FailurePolicy::Unspecified | v1::FailurePolicy::Manual) | None => FailurePolicy::Manual,
     }
 }
 
-pub(super) fn recovery_timeout(seconds: u32) -> u32 {
+pub(in crate::services::convert) fn recovery_timeout(seconds: u32) -> u32 {
     if seconds == 0 { DEFAULT_RECOVERY_TIMEOUT_SECONDS } else { seconds }
 }
 
@@ -181,7 +186,7 @@ fn wait(fields: &mut Fields, wire: &v1::CreateSandboxRequest) -> Option<i64> {
 }
 
 /// Decodes a queue timeout to nanoseconds.
-pub(super) fn queue_timeout(
+pub(in crate::services::convert) fn queue_timeout(
     fields: &mut Fields,
     wire: Option<WireDuration>,
     wait_for_capacity: bool,
@@ -204,7 +209,11 @@ fn read_expiry(fields: &mut Fields, wire: WireExpiry) -> Option<Expiry> {
 }
 
 /// Decodes a duration to nanoseconds. Records a violation unless it is positive and at most ten years.
-pub(super) fn duration(fields: &mut Fields, field: &str, wire: &WireDuration) -> Option<i64> {
+pub(in crate::services::convert) fn duration(
+    fields: &mut Fields,
+    field: &str,
+    wire: &WireDuration,
+) -> Option<i64> {
     let nanos = nanos_of(wire).filter(|nanos| (1..=MAX_DURATION_NANOS).contains(nanos));
     fields.require(nanos.is_some(), field, "must be more than 0 and at most ten years");
     nanos

@@ -6,9 +6,9 @@ use sandkeeper_statemachine::{
     CheckpointChange, Event, EventKind, SnapshotEvent, VolumeEvent, VolumeSubject,
 };
 
-use super::volume::{named_snapshot, named_volume, with_origin};
+use super::{named_snapshot, named_volume, with_origin};
 
-pub(super) fn volume_event_type(event: &VolumeEvent) -> EventType {
+pub(in crate::services::convert) fn volume_event_type(event: &VolumeEvent) -> EventType {
     match event {
         VolumeEvent::Created { .. } => EventType::VolumeCreated,
         VolumeEvent::Attached { .. } => EventType::VolumeAttached,
@@ -29,7 +29,7 @@ pub(super) fn volume_event_type(event: &VolumeEvent) -> EventType {
     }
 }
 
-pub(super) fn snapshot_event_type(event: &SnapshotEvent) -> EventType {
+pub(in crate::services::convert) fn snapshot_event_type(event: &SnapshotEvent) -> EventType {
     match event {
         SnapshotEvent::Created { .. } => EventType::VolumeSnapshotCreated,
         SnapshotEvent::ReadyChanged { .. }
@@ -40,7 +40,7 @@ pub(super) fn snapshot_event_type(event: &SnapshotEvent) -> EventType {
 }
 
 /// Adds the volume or snapshot to an encoded event, with the fields that the event sets.
-pub(super) fn describe(event: &Event, wire: &mut v1::Event) {
+pub(in crate::services::convert) fn describe(event: &Event, wire: &mut v1::Event) {
     let Some(subject) = event.header.subject.volume.as_deref() else { return };
     wire.namespace = subject.namespace().to_string();
     match (subject, &event.kind) {

@@ -7,7 +7,8 @@ use sandkeeper_statemachine::{
 };
 use uuid::Uuid;
 
-use super::{Fields, Retention, create, invalid};
+use super::create;
+use crate::services::convert::{Fields, Retention, invalid};
 
 /// Decodes a batch.
 ///

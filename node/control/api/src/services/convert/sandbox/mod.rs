@@ -1,4 +1,13 @@
-//! Encodes sandboxes.
+//! Encodes sandboxes. The submodules decode the requests about them.
+
+pub(crate) mod create;
+pub(super) mod lifecycle;
+pub(crate) mod list;
+pub(crate) mod many;
+pub(super) mod network;
+pub(super) mod options;
+pub(crate) mod request;
+pub(crate) mod target;
 
 use std::collections::BTreeMap;
 
@@ -10,7 +19,7 @@ use sandkeeper_statemachine::{
 };
 use sandkeeper_transport::address::join_host_port;
 
-use super::{Fields, network, options, volume};
+use super::{Fields, volume};
 
 /// Decodes a list of phases, and records invalid ones in `fields`.
 pub(super) fn phases(fields: &mut Fields, wire: &[i32]) -> Vec<v1::Phase> {

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use sandkeeper_proto::v1::{self, CheckerStyle};
 use sandkeeper_statemachine::limits::check_program;
 
-use super::Fields;
+use crate::services::convert::Fields;
 
 /// The most cases with data of their own.
 const MAX_TESTS: usize = 1_000;
