@@ -27,9 +27,11 @@ pub(crate) fn rpcs(pool: &DescriptorPool) -> Result<String, Box<dyn Error>> {
                  may_be_multiplexed: {may_be_multiplexed}, rule: {rule} }},"
             )?;
             if is_unary {
-                let read = method.input().get_field_by_name("read");
-                let read =
-                    read.map_or("", |_| "fn read_options(&self) -> Option<v1::ReadOptions> { self.read }");
+                let read = match method.input().get_field_by_name("read") {
+                    Some(_) => "fn read_options(&self) -> Option<v1::ReadOptions> { self.read }",
+                    // The trait's default applies.
+                    None => "",
+                };
                 writeln!(
                     unary,
                     "impl Unary for v1::{} {{ const PATH: &'static str = {path:?}; type Response = v1::{}; {read} }}",
@@ -52,8 +54,8 @@ fn rule(pool: &DescriptorPool, method: &MethodDescriptor) -> Result<String, Box<
     let callers = callers
         .ok_or_else(|| format!("{} needs `option (rule) = {{callers: [...]}};`", method.full_name()))?;
     let limit = variants(rule, "limit", "Limit").ok_or("a rule has no limit")?;
-    let [at_most_once, without_quorum] =
-        ["at_most_once", "without_quorum"].map(|flag| rule.has_field_by_name(flag));
+    let at_most_once = rule.has_field_by_name("at_most_once");
+    let without_quorum = rule.has_field_by_name("without_quorum");
     Ok(format!(
         "Rule {{ callers: &[{callers}], limit: {limit}, at_most_once: {at_most_once}, without_quorum: {without_quorum} }}"
     ))
@@ -95,7 +97,7 @@ pub(crate) fn options(pool: &DescriptorPool) -> Result<String, Box<dyn Error>> {
 }
 
 /// Removes the files that only define annotations. `prost_types` has already dropped their uses.
-pub(crate) fn without(mut descriptors: FileDescriptorSet) -> FileDescriptorSet {
+pub(crate) fn remove_definitions(mut descriptors: FileDescriptorSet) -> FileDescriptorSet {
     let is_kept =
         |name: &str| !["sandkeeper/v1/annotations.proto", "google/protobuf/descriptor.proto"].contains(&name);
     descriptors.file.retain(|file| is_kept(file.name()));

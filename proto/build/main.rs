@@ -76,7 +76,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     fs::write(out.join("rpcs.rs"), annotations::rpcs(&pool)?)?;
     fs::write(out.join("options.rs"), annotations::options(&pool)?)?;
     fs::write(out.join("times.rs"), times::layouts(&pool)?)?;
-    let descriptors = annotations::without(compiler.file_descriptor_set());
+    let descriptors = annotations::remove_definitions(compiler.file_descriptor_set());
     // tonic-prost-build ignores `file_descriptor_set_path` when it is given compiled descriptors.
     fs::write(out.join("descriptors.bin"), descriptors.encode_to_vec())?;
     let mut config = tonic_prost_build::Config::new();

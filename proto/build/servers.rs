@@ -1,5 +1,7 @@
 //! Adjusts the servers that tonic has generated. tonic has no option for either change.
 
+use std::error::Error;
+
 /// The methods that a service gained after its first release. Implementations from before lack them.
 ///
 /// A method that returns a stream also has an associated type, which cannot have a default. Add such a method only to
@@ -40,7 +42,7 @@ const ADDED_METHODS: &[&str] = &[
 
 /// Gives each added method a default that returns UNIMPLEMENTED, as a server from before does. tonic's own default
 /// stubs would remove the associated types.
-pub(crate) fn add_defaults(mut code: String) -> Result<String, String> {
+pub(crate) fn add_defaults(mut code: String) -> Result<String, Box<dyn Error>> {
     for method in ADDED_METHODS {
         // A client's method has `pub` after the indentation.
         let start = code.find(&format!("  async fn {method}("));
@@ -52,7 +54,7 @@ pub(crate) fn add_defaults(mut code: String) -> Result<String, String> {
 }
 
 /// Serves every unary method through `src/unary.rs`.
-pub(crate) fn share_unary_handler(code: &str) -> Result<String, String> {
+pub(crate) fn share_unary_handler(code: &str) -> Result<String, Box<dyn Error>> {
     const TONIC: &str = "tonic::server::Grpc::new(";
     const SHARED: &str = "crate::unary::Handler::new(";
     let mut methods = code.split(TONIC);
@@ -60,5 +62,5 @@ pub(crate) fn share_unary_handler(code: &str) -> Result<String, String> {
     for method in methods {
         changed.extend([if method.contains("grpc.unary(method,") { SHARED } else { TONIC }, method]);
     }
-    if changed.contains(SHARED) { Ok(changed) } else { Err("no server has a unary method".to_owned()) }
+    if changed.contains(SHARED) { Ok(changed) } else { Err("no server has a unary method".into()) }
 }

@@ -16,11 +16,11 @@ use tonic::codec::{BufferSettings, Codec, DecodeBuf, Decoder, EncodeBuf, Encoder
 use crate::v1;
 
 /// The initial buffer size of a call. A typical sandbox fits, and buffers grow as needed.
-const FIRST_BYTES: usize = 512;
+const INITIAL_BUFFER_BYTES: usize = 512;
 /// Ready messages of a stream are sent together, up to this many bytes. This is tonic's default.
-const TOGETHER_BYTES: usize = 32 * 1024;
+const MAX_BATCH_BYTES: usize = 32 * 1024;
 /// A smaller message is always copied, because it would keep a much larger buffer alive.
-const SHARED_BYTES: usize = 16 * 1024;
+const MIN_SHARED_BYTES: usize = 16 * 1024;
 
 /// Generates the paths without a copy. Only these types have them, because each doubles the type's code.
 macro_rules! bulk_messages {
@@ -93,7 +93,7 @@ impl<W: Message + 'static> Encoder for Protobuf<W, ()> {
     }
 
     fn buffer_settings(&self) -> BufferSettings {
-        BufferSettings::new(FIRST_BYTES, TOGETHER_BYTES)
+        BufferSettings::new(INITIAL_BUFFER_BYTES, MAX_BATCH_BYTES)
     }
 }
 
@@ -105,14 +105,15 @@ impl<R: Message + Default + 'static> Decoder for Protobuf<(), R> {
         // The buffer is already contiguous, so this does not copy.
         let encoded = buffer.copy_to_bytes(buffer.remaining());
         let mut message = R::default();
-        let shared = if encoded.len() >= SHARED_BYTES { merge_bulk(&mut message, &encoded) } else { None };
+        let shared =
+            if encoded.len() >= MIN_SHARED_BYTES { merge_bulk(&mut message, &encoded) } else { None };
         let merged = shared.unwrap_or_else(|| message.merge(&encoded[..]));
         // gRPC specifies INTERNAL for a message that cannot be parsed.
         merged.map(|()| Some(message)).map_err(|error| Status::internal(error.to_string()))
     }
 
     fn buffer_settings(&self) -> BufferSettings {
-        BufferSettings::new(FIRST_BYTES, TOGETHER_BYTES)
+        BufferSettings::new(INITIAL_BUFFER_BYTES, MAX_BATCH_BYTES)
     }
 }
 
@@ -144,7 +145,7 @@ impl Encoder for Verbatim {
     }
 
     fn buffer_settings(&self) -> BufferSettings {
-        BufferSettings::new(FIRST_BYTES, TOGETHER_BYTES)
+        BufferSettings::new(INITIAL_BUFFER_BYTES, MAX_BATCH_BYTES)
     }
 }
 
@@ -157,6 +158,6 @@ impl Decoder for Verbatim {
     }
 
     fn buffer_settings(&self) -> BufferSettings {
-        BufferSettings::new(FIRST_BYTES, TOGETHER_BYTES)
+        BufferSettings::new(INITIAL_BUFFER_BYTES, MAX_BATCH_BYTES)
     }
 }

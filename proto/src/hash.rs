@@ -16,7 +16,7 @@ macro_rules! hash_encoding {
         impl Hash for $message {
             fn hash<H: Hasher>(&self, state: &mut H) {
                 let mut encoded = Vec::new();
-                // A vector has room for any message.
+                // Encoding fails only if the buffer is full, and a vector grows.
                 let _ = self.encode(&mut encoded);
                 encoded.hash(state);
             }
@@ -26,7 +26,7 @@ macro_rules! hash_encoding {
 
 hash_encoding!(v1::ExecOutput, v1::ExecSandboxResponse, v1::Heartbeat, v1::TunnelUp, v1::exec_output::Output);
 
-/// Points are finite too. They are optional, so the sign of a zero is encoded, and the hash must leave them out.
+/// For messages with points, which are never NaN. They are optional, so the sign of a zero is encoded, and the hash must leave them out.
 macro_rules! with_points {
     ($($message:ident: $($field:ident)*;)*) => {$(
         impl Eq for v1::$message {}

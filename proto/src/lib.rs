@@ -8,10 +8,8 @@ mod hash;
 pub mod image_name;
 pub mod legacy_reasons;
 pub mod multiplex;
-pub mod redaction;
 pub mod rpc;
 pub mod summary;
-pub mod text;
 #[doc(hidden)]
 pub mod times;
 mod unary;
@@ -22,6 +20,19 @@ pub use prost_reflect;
 pub use sandkeeper_reasons::{Class, Reason, Retry};
 #[doc(hidden)]
 pub use sandkeeper_transport::status;
+
+/// Finds and replaces secrets in text. These are re-exports from the `sandkeeper-redaction` crate.
+pub mod redaction {
+    pub use sandkeeper_redaction::{E2B_KEY_PREFIX, REDACTED, Redactor, SEARCH_MARGIN, TextKind};
+}
+
+/// Makes text that quotes a user or a sandbox safe to show. These are re-exports from the `sandkeeper-redaction` crate.
+pub mod text {
+    pub use sandkeeper_redaction::text::{
+        MAX_ERROR_BYTES, error, error_within, escape, escape_line, is_control, shorten,
+    };
+    pub use sandkeeper_redaction::{E2B_KEY_PREFIX, REDACTED, from_e2b_key, shell_word, to_e2b_key};
+}
 
 /// Re-exports from the `sandkeeper-transport` crate.
 pub mod socket {

@@ -9,7 +9,7 @@ pub fn canonical_bytes(mut sandboxes: Vec<v1::SteadySandbox>) -> Vec<u8> {
     sandboxes.sort_unstable_by(|a, b| a.sandbox_id.cmp(&b.sandbox_id));
     let mut bytes = Vec::new();
     for sandbox in &sandboxes {
-        // A vector has room for any message.
+        // Encoding fails only if the buffer is full, and a vector grows.
         let _ = sandbox.encode_length_delimited(&mut bytes);
     }
     bytes

@@ -1,9 +1,9 @@
 //! Describes a cell of a code interpreter for its sandbox's activity. Agents do not read the bytes of a connection.
 
-use sandkeeper_proto::redaction::SEARCH_MARGIN;
-use sandkeeper_proto::text::shorten;
 use sandkeeper_proto::v1;
 use sandkeeper_proto::v1::exec_input::Input;
+use sandkeeper_redaction::SEARCH_MARGIN;
+use sandkeeper_redaction::text::shorten;
 
 /// How much of each text is sent. The agent searches it for secrets, and keeps 4 KiB.
 const TEXT_BYTES: usize = 2 * SEARCH_MARGIN;

@@ -2,20 +2,20 @@
 
 use std::ops::Range;
 
-use super::formats::after_each;
+use crate::formats::after_each;
 
 /// The assignment after one of these flags sets a variable, whatever its name.
 const VARIABLE_FLAGS: [&str; 4] = ["-e", "--env", "--secret-env", "--build-arg"];
-/// So do all assignments that follow one of these commands.
+/// All assignments that follow one of these commands set variables.
 const VARIABLE_COMMANDS: [&str; 2] = ["env", "export"];
 /// A name that has one of these marks a secret.
 const SENSITIVE_PARTS: [&str; 4] = ["password", "passwd", "passphrase", "secret"];
-/// So does a name that ends with one of these.
+/// A name that ends with one of these marks a secret.
 const SENSITIVE_ENDS: [&str; 8] =
     ["token", "_key", "apikey", "_pass", "_pwd", "_auth", "credential", "credentials"];
 const QUOTES: [char; 2] = ['"', '\''];
 
-pub(super) fn is_sensitive(name: &str) -> bool {
+pub(crate) fn is_sensitive(name: &str) -> bool {
     let lower = name.to_ascii_lowercase().replace('-', "_");
     // In source code, a plain `key` is rarely a secret.
     name == "KEY"
@@ -48,7 +48,7 @@ fn split_name(text: &str) -> (&str, &str) {
 }
 
 /// Finds the values of sensitive names, and in a script those of all environment variables.
-pub(super) fn find(text: &str, is_script: bool) -> Vec<Range<usize>> {
+pub(crate) fn find(text: &str, is_script: bool) -> Vec<Range<usize>> {
     let finder = if is_script { in_script } else { in_output };
     let mut found = after_each(text, "=", finder);
     found.extend(after_each(text, ":", quoted_value));
@@ -108,7 +108,7 @@ fn command_variables(text: &str) -> Vec<Range<usize>> {
 }
 
 /// For each argument, where its value begins if it is a secret or an assignment of one.
-pub(super) fn values_in_arguments(words: &[String]) -> impl Iterator<Item = Option<usize>> {
+pub(crate) fn values_in_arguments(words: &[String]) -> impl Iterator<Item = Option<usize>> {
     let mut previous = "";
     let mut sets_variables = false;
     words.iter().map(move |word| {

@@ -2,8 +2,8 @@
 
 use std::ops::Range;
 
-/// How every token in E2B's spelling begins: `e2b_`, and `skt_` in hexadecimal.
-pub const E2B_KEY_PREFIX: &str = "e2b_736b745f";
+use crate::e2b_key::E2B_KEY_PREFIX;
+
 /// The prefixes of all tokens that control nodes and gateways issue.
 const TOKEN_PREFIXES: [&str; 6] = ["skt_", "skj_", "sks_", "skp_", "skv_", E2B_KEY_PREFIX];
 /// A shorter word is not a token.
@@ -13,21 +13,21 @@ const MIN_TOKEN_BYTES: usize = 20;
 type Finder = fn(&str, &str) -> Option<Range<usize>>;
 
 /// Finds tokens, the credentials in URLs, and private keys.
-pub(super) fn find(text: &str) -> Vec<Range<usize>> {
+pub(crate) fn find(text: &str) -> Vec<Range<usize>> {
     let tokens = TOKEN_PREFIXES.into_iter().flat_map(|prefix| after_each(text, prefix, token));
     let urls = after_each(text, "://", url_credentials);
     tokens.chain(urls).chain(after_each(text, "PRIVATE KEY-----", private_key)).collect()
 }
 
 /// Finds the value in serde's `invalid type: string "VALUE", expected a map`, which may be a variable's value.
-pub(super) fn mistyped_values(text: &str) -> Vec<Range<usize>> {
+pub(crate) fn mistyped_values(text: &str) -> Vec<Range<usize>> {
     after_each(text, "invalid type: ", |_, after| {
         let end = after.lines().next()?.rfind(", expected ")?;
         Some(after[..end].find(['"', '`'])?..end)
     })
 }
 
-pub(super) fn after_each(text: &str, marker: &str, find: Finder) -> Vec<Range<usize>> {
+pub(crate) fn after_each(text: &str, marker: &str, find: Finder) -> Vec<Range<usize>> {
     let mut found = Vec::new();
     let mut from = 0;
     while let Some(offset) = text[from..].find(marker) {

@@ -2,14 +2,11 @@
 //!
 //! Every search takes linear time, because the text may come from a sandbox.
 
-mod assignments;
-mod formats;
-
 use std::collections::{BTreeSet, HashSet};
 use std::fmt;
 use std::ops::Range;
 
-pub use self::formats::E2B_KEY_PREFIX;
+use crate::{assignments, formats};
 
 /// Stands in for a secret.
 pub const REDACTED: &str = "[redacted]";
@@ -18,7 +15,7 @@ pub const SEARCH_MARGIN: usize = 16 * 1024;
 
 /// A shorter value would also match all kinds of other text.
 const MIN_SECRET_BYTES: usize = 4;
-/// The same for a variable that only its name marks as a secret, as in `USE_SECRET=false`.
+/// The minimum for a variable that only its name marks as a secret. It spares values such as that of `USE_SECRET=false`.
 const MIN_GUESSED_BYTES: usize = 8;
 /// Any part of a secret with this length is found, so the secret is also hidden if it is cut, wrapped or partly escaped.
 const PART_BYTES: usize = 16;

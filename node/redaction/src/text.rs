@@ -2,25 +2,10 @@
 
 use std::borrow::Cow;
 
-pub use crate::redaction::{E2B_KEY_PREFIX, REDACTED};
-use crate::redaction::{Redactor, SEARCH_MARGIN, TextKind};
+use crate::redactor::{Redactor, SEARCH_MARGIN, TextKind};
 
 /// The longest error message, in bytes.
 pub const MAX_ERROR_BYTES: usize = 1024;
-
-/// Spells a token as `e2b_` and hexadecimal digits, which is the only form that E2B's older SDKs accept.
-pub fn to_e2b_key(token: &str) -> String {
-    let digits = token.bytes().flat_map(|byte| [byte >> 4, byte & 0xf]);
-    "e2b_".chars().chain(digits.filter_map(|digit| char::from_digit(digit.into(), 16))).collect()
-}
-
-/// The inverse of [`to_e2b_key`]. `None`: the text is not a token in that spelling.
-pub fn from_e2b_key(key: &str) -> Option<String> {
-    let digits = key.strip_prefix("e2b_").filter(|_| key.starts_with(E2B_KEY_PREFIX))?;
-    let digit = |byte: Option<&u8>| char::from(*byte?).to_digit(16);
-    let byte = |pair: &[u8]| char::from_u32(digit(pair.first())? << 4 | digit(pair.get(1))?);
-    digits.as_bytes().chunks(2).map(byte).collect()
-}
 
 /// Whether a character can move a cursor, start an escape sequence, break a line or reorder the text around it.
 pub fn is_control(c: char) -> bool {
@@ -49,15 +34,6 @@ fn escape_where(text: &str, needs_escape: fn(char) -> bool) -> Cow<'_, str> {
     plain.into()
 }
 
-/// Quotes `text` as one word of a POSIX shell.
-pub fn shell_word(text: &str) -> String {
-    let is_plain = |c: char| c.is_ascii_alphanumeric() || "_-./:,=+@%".contains(c);
-    if !text.is_empty() && text.chars().all(is_plain) {
-        return text.to_owned();
-    }
-    format!("'{}'", text.replace('\'', "'\\''"))
-}
-
 /// Keeps `max_bytes` of a text, and replaces its middle with `…`. An error has its advice at the end.
 pub fn shorten(text: &str, max_bytes: usize) -> Cow<'_, str> {
     if text.len() <= max_bytes {
@@ -76,6 +52,7 @@ pub fn error(message: &str) -> String {
 
 /// Like [`error`], with another limit.
 pub fn error_within(message: &str, max_bytes: usize) -> String {
+    // The first cut bounds the search. Its margin keeps the secrets whole that the second cut would split.
     let text = shorten(message, max_bytes + SEARCH_MARGIN);
     let text = Redactor::default().redact(&text, TextKind::Message);
     shorten(&escape(&text), max_bytes).into_owned()

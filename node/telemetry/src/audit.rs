@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use sandkeeper_proto::text;
+use sandkeeper_redaction::text;
 
 /// The longest value. A longer one loses its middle.
 const MAX_VALUE_BYTES: usize = 512;

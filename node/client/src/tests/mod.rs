@@ -6,7 +6,5 @@ mod exec;
 mod failover;
 mod fake;
 mod logs;
-mod redaction;
-mod text;
 mod versions;
 mod watching;

@@ -1,6 +1,6 @@
-//! The redaction of `sandkeeper-proto`, which has no test binary of its own.
+//! What each kind of text loses.
 
-use sandkeeper_proto::redaction::{Redactor, TextKind};
+use crate::{Redactor, TextKind};
 
 /// Each case has its secrets between `<<` and `>>`.
 fn check(redactor: &Redactor, kind: TextKind, cases: &[&str]) {

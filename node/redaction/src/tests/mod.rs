@@ -1,0 +1,4 @@
+//! Redaction and escaping, by example.
+
+mod redactor;
+mod text;
