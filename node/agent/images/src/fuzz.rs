@@ -5,11 +5,11 @@ use std::os::unix::fs::FileExt as _;
 use oci_spec::image::ImageConfiguration;
 use serde_json::json;
 
+use super::archive::SavedImages;
+use super::manifest::platform::{Machine, Search};
 use super::manifest::{Document, chain_ids, digest};
 use super::name::ImageName;
-use super::platform::{Machine, Search};
 use super::progress::Progress;
-use super::saved::SavedImages;
 
 #[test]
 fn fuzz_image_documents() {

@@ -7,8 +7,8 @@ use oci_spec::image::{Digest, ImageConfiguration, ImageManifest};
 use sandkeeper_agent_base::spec::DOCKER_FIELDS_LABEL;
 use serde_json::{Value, json};
 
+use super::manifest::platform::{Machine, Search};
 use super::manifest::{self, Document};
-use super::platform::{Machine, Search};
 use super::scope::Scope;
 use super::store::{Layer, Store};
 use super::{Image, ImageError, ImageName, Inner};

@@ -4,7 +4,7 @@ use std::collections::HashSet;
 
 use oci_spec::image::{Arch, Descriptor, ImageIndex, ImageManifest, Os, Platform};
 
-use super::manifest::{Document, is_index};
+use crate::manifest::{Document, is_index};
 
 /// The most levels of indexes above a manifest.
 const MAX_DEPTH: usize = 8;
@@ -15,19 +15,19 @@ const MAX_LISTED: usize = 16;
 
 /// What a machine can run.
 #[derive(Clone, Debug)]
-pub(super) struct Machine {
+pub(crate) struct Machine {
     arch: Arch,
     /// The x86-64 microarchitecture level, from 1 to 4.
     level: u8,
 }
 
 impl Machine {
-    pub(super) fn this() -> Self {
+    pub(crate) fn this() -> Self {
         Self { arch: Arch::default(), level: x86_64_level() }
     }
 
     /// How suitable a platform is; lower is better. `None`: the machine cannot run it.
-    pub(super) fn rank(&self, platform: &Platform) -> Option<u8> {
+    pub(crate) fn rank(&self, platform: &Platform) -> Option<u8> {
         if *platform.os() != Os::Linux || *platform.architecture() != self.arch {
             return None;
         }
@@ -61,7 +61,7 @@ fn x86_64_level() -> u8 {
 
 /// A depth-first search. The caller loads each document that [`Search::next`] names, and passes it to
 /// [`Search::visit`]. Of several suitable entries the first wins, as the OCI image specification recommends.
-pub(super) struct Search {
+pub(crate) struct Search {
     machine: Machine,
     /// The digests to try with their depths, the next one last.
     pending: Vec<(String, usize)>,
@@ -75,12 +75,12 @@ pub(super) struct Search {
 
 impl Search {
     /// A search whose first visit is the image's top document.
-    pub(super) fn new(machine: Machine) -> Self {
+    pub(crate) fn new(machine: Machine) -> Self {
         Self { machine, pending: Vec::new(), tried: HashSet::new(), depth: 0, indexes: 0, others: Vec::new() }
     }
 
     /// Returns the document if it is the manifest, and otherwise notes the suitable entries of the index.
-    pub(super) fn visit(&mut self, document: Document) -> Result<Option<ImageManifest>, String> {
+    pub(crate) fn visit(&mut self, document: Document) -> Result<Option<ImageManifest>, String> {
         match document {
             Document::Manifest(manifest) => Ok(Some(manifest)),
             Document::Index(_) if self.depth == MAX_DEPTH || self.indexes == MAX_INDEXES => Err(format!(
@@ -128,7 +128,7 @@ impl Search {
     ///
     /// # Errors
     /// If none is left. The message lists the platforms that the image has.
-    pub(super) fn next(&mut self) -> Result<String, String> {
+    pub(crate) fn next(&mut self) -> Result<String, String> {
         while let Some((digest, depth)) = self.pending.pop() {
             if self.tried.insert(digest.clone()) {
                 self.depth = depth;

@@ -13,11 +13,11 @@ use sandkeeper_async::try_blocking;
 use serde::Deserialize;
 use tokio::runtime::Handle;
 
-use super::archive::{self, Blob, Contents, bad};
-use super::manifest::{Document, digest};
-use super::platform::Machine;
-use super::store::Store;
-use super::{Image, ImageError, ImageName, Images, Progress, lease_time};
+use crate::archive::{self, Blob, Contents, bad};
+use crate::manifest::platform::Machine;
+use crate::manifest::{Document, digest};
+use crate::store::Store;
+use crate::{Image, ImageError, ImageName, Images, Progress, lease_time};
 
 /// An image's full name, as written by containerd, nerdctl and newer Docker versions.
 const FULL_NAME: &str = "io.containerd.image.name";
@@ -35,13 +35,13 @@ struct Saved {
 }
 
 /// An image in the archive, and its names there.
-pub(super) struct Found<T = Target> {
-    pub(super) target: T,
-    pub(super) names: Vec<String>,
+pub(crate) struct Found<T = Target> {
+    pub(crate) target: T,
+    pub(crate) names: Vec<String>,
 }
 
 /// An archive's list of images.
-pub(super) enum Listing {
+pub(crate) enum Listing {
     Layout(Box<ImageIndex>),
     /// The images of `docker save`, each with an equivalent OCI manifest.
     Docker(Vec<Found<ImageManifest>>),
@@ -93,7 +93,7 @@ impl Images {
             let resolved = self.0.read(name, &target.digest).await?.ok_or_else(|| {
                 bad(format!("the archive is missing content of {name} for this host's platform"))
             })?;
-            self.0.unpack(store, super::NO_NAMESPACE, name, &resolved, progress).await?;
+            self.0.unpack(store, crate::NO_NAMESPACE, name, &resolved, progress).await?;
             images.push(resolved.image(name));
         }
         for (name, target) in &named {
@@ -104,7 +104,7 @@ impl Images {
 }
 
 /// Parses the list of images in the archive at `path`.
-pub(super) fn listing(path: &Path, contents: &Contents) -> Result<Listing, ImageError> {
+pub(crate) fn listing(path: &Path, contents: &Contents) -> Result<Listing, ImageError> {
     let invalid =
         |file: &str, error: serde_json::Error| bad(format!("cannot parse {file} in the archive: {error}"));
     match (&contents.index, &contents.docker) {
@@ -127,7 +127,7 @@ pub(super) fn listing(path: &Path, contents: &Contents) -> Result<Listing, Image
 }
 
 /// Gives each image its names.
-pub(super) fn names<T: Clone>(
+pub(crate) fn names<T: Clone>(
     found: Vec<Found<T>>,
     name: Option<ImageName>,
 ) -> Result<Vec<(ImageName, T)>, ImageError> {
@@ -186,7 +186,7 @@ fn target(descriptor: &Descriptor) -> Target {
 }
 
 /// A bare tag is not a name: every image would become `docker.io/library/latest`.
-pub(super) fn names_of(entry: &Descriptor) -> Vec<String> {
+pub(crate) fn names_of(entry: &Descriptor) -> Vec<String> {
     let annotation = |key| entry.annotations().as_ref().and_then(|annotations| annotations.get(key));
     let full = annotation(FULL_NAME);
     let name = full.or_else(|| annotation(REF_NAME).filter(|name| name.contains(['/', ':'])));

@@ -1,5 +1,8 @@
 //! Reads the files of an image archive as a stream.
 
+mod import;
+mod saved;
+
 use std::collections::HashMap;
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, Read};
@@ -12,6 +15,7 @@ use sandkeeper_archive::Compression;
 use tar::{Entry, EntryType};
 use tokio::runtime::Handle;
 
+pub use self::saved::{SavedBlob, SavedImages};
 use super::store::{Committed, Expected, Opened, Store};
 use super::{ImageError, Progress, Stage};
 

@@ -3,8 +3,8 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use super::store::PULLED;
-use super::{Image, ImageError, Images};
+use crate::store::PULLED;
+use crate::{Image, ImageError, Images};
 
 impl Images {
     /// Names `image` by its digest, and returns it under that name. The name can be evicted only if the image was pulled

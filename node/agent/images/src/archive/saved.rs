@@ -9,13 +9,13 @@ use std::sync::Arc;
 
 use oci_spec::image::{Descriptor, ImageIndex, ImageIndexBuilder, MediaType, SCHEMA_VERSION};
 
-use super::archive::{self, Failure, Member, PIECE, bad};
-use super::error::ImageError;
 use super::import::{Found, Listing, listing, names, names_of};
-use super::manifest::{Digesting, Document, MAX_DOCUMENT, digest};
-use super::name::ImageName;
-use super::progress::Progress;
-use super::resolve::parse_configuration;
+use crate::archive::{self, Failure, Member, PIECE, bad};
+use crate::error::ImageError;
+use crate::manifest::{Digesting, Document, MAX_DOCUMENT, digest};
+use crate::name::ImageName;
+use crate::progress::Progress;
+use crate::resolve::parse_configuration;
 
 /// The verified images of an archive, for all platforms.
 #[derive(Debug)]

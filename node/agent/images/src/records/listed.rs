@@ -1,7 +1,7 @@
 //! Lists and removes images.
 
-use super::store::updated;
-use super::{ImageError, ImageName, Images};
+use crate::store::updated;
+use crate::{ImageError, ImageName, Images};
 
 /// A named image.
 #[derive(Clone, Debug)]

@@ -1,5 +1,7 @@
 //! Parses an image's index and manifest, and computes digests. Pure.
 
+pub(crate) mod platform;
+
 use std::collections::HashMap;
 use std::fmt::Write as _;
 use std::io::{self, Read};

@@ -2,8 +2,8 @@
 //!
 //! The list is only in memory. What a restart forgets is evicted like any unused image.
 
-use super::store::PULLED;
-use super::{ImageError, ImageName, Images};
+use crate::store::PULLED;
+use crate::{ImageError, ImageName, Images};
 
 /// The most images that wait for their last container to end.
 const MAX_WAITING: usize = 4_096;

@@ -3,13 +3,13 @@
 use futures::{StreamExt as _, TryStreamExt as _};
 use tonic::{Code, Status};
 
-use super::manifest::{self, MAX_DOCUMENT};
-use super::registry::{Pieces, Registry, RegistryError, Retries};
 use crate::cluster_client::ClusterClient;
+use crate::manifest::{self, MAX_DOCUMENT};
+use crate::registry::{Pieces, Registry, RegistryError, Retries};
 
 /// One source of one image.
 #[derive(Clone, Copy)]
-pub(super) enum Source<'a> {
+pub(crate) enum Source<'a> {
     Registry(&'a Registry),
     /// The blobs of a namespace.
     Cluster(&'a ClusterClient, &'a str),
@@ -17,14 +17,14 @@ pub(super) enum Source<'a> {
 
 impl<'a> Source<'a> {
     /// Its name in messages.
-    pub(super) fn host(self) -> &'a str {
+    pub(crate) fn host(self) -> &'a str {
         match self {
             Self::Registry(registry) => registry.host(),
             Self::Cluster(..) => "the cluster",
         }
     }
 
-    pub(super) fn retries(self) -> Retries {
+    pub(crate) fn retries(self) -> Retries {
         match self {
             Self::Registry(registry) => registry.retries(),
             Self::Cluster(..) => Retries::new(false),
@@ -32,7 +32,7 @@ impl<'a> Source<'a> {
     }
 
     /// See [`Registry::document`].
-    pub(super) async fn document(self, digest: Option<&str>) -> Result<(Vec<u8>, String), RegistryError> {
+    pub(crate) async fn document(self, digest: Option<&str>) -> Result<(Vec<u8>, String), RegistryError> {
         if let Self::Registry(registry) = self {
             return registry.document(digest).await;
         }
@@ -52,7 +52,7 @@ impl<'a> Source<'a> {
     }
 
     /// See [`Registry::blob`].
-    pub(super) async fn blob(self, digest: &str, offset: u64) -> Result<Pieces, RegistryError> {
+    pub(crate) async fn blob(self, digest: &str, offset: u64) -> Result<Pieces, RegistryError> {
         match self {
             Self::Registry(registry) => registry.blob(digest, offset).await,
             Self::Cluster(client, namespace) => {

@@ -9,14 +9,14 @@ use futures::FutureExt;
 use futures::future::{BoxFuture, Shared, WeakShared};
 use parking_lot::{Mutex, MutexGuard};
 
-use super::{Image, ImageError, ImageName, Progress, Stage};
+use crate::{Image, ImageError, ImageName, Progress, Stage};
 
 type Outcome = Result<Arc<Image>, Arc<ImageError>>;
 type Work = BoxFuture<'static, Outcome>;
 
 /// The pulls in progress, by image. The waiters poll a pull, so it stops when the last one leaves.
 #[derive(Default)]
-pub(super) struct SingleFlight {
+pub(crate) struct SingleFlight {
     under_way: Mutex<HashMap<ImageName, (WeakShared<Work>, Progress)>>,
 }
 
@@ -32,7 +32,7 @@ impl SingleFlight {
     }
 
     /// Waits for the pull of `name`, and starts it with `work` if none is in progress.
-    pub(super) async fn run<F>(&self, name: ImageName, work: impl FnOnce(Progress) -> F) -> Outcome
+    pub(crate) async fn run<F>(&self, name: ImageName, work: impl FnOnce(Progress) -> F) -> Outcome
     where
         F: Future<Output = Result<Arc<Image>, ImageError>> + Send + 'static,
     {
@@ -67,7 +67,7 @@ impl SingleFlight {
     }
 
     /// The progress of the pull of `name`.
-    pub(super) fn stage(&self, name: &ImageName) -> Option<Stage> {
+    pub(crate) fn stage(&self, name: &ImageName) -> Option<Stage> {
         let under_way = self.lock();
         let (work, progress) = under_way.get(name)?;
         let _still_going = work.upgrade().filter(|work| work.peek().is_none())?;

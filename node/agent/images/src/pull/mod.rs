@@ -1,5 +1,9 @@
 //! Pulls one image from a registry or the cluster into the store.
 
+mod latest;
+mod single_flight;
+mod source;
+
 use std::time::Duration;
 
 use containerd_api::types::Descriptor;
@@ -9,11 +13,12 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 use uuid::Uuid;
 
+pub(crate) use self::single_flight::SingleFlight;
+pub(crate) use self::source::Source;
 use super::disk_space::{Reservation, Urgency};
 use super::manifest::Document;
-use super::platform::{Machine, Search};
+use super::manifest::platform::{Machine, Search};
 use super::registry::{Registry, RegistryError};
-use super::source::Source;
 use super::store::{Committed, Expected, Opened, Store};
 use super::{ImageError, ImageName, Inner, Progress, Stage, resolve};
 

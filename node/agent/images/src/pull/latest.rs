@@ -6,10 +6,10 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use super::pull::final_error;
-use super::registry::Registry;
-use super::store::PULLED;
-use super::{Image, ImageError, ImageName, Images};
+use crate::pull::final_error;
+use crate::registry::Registry;
+use crate::store::PULLED;
+use crate::{Image, ImageError, ImageName, Images};
 
 impl Images {
     /// The name with the digest that the first mirror, or else the registry, has for `tag` now.
