@@ -19,7 +19,7 @@ use sandkeeper_proto::v1;
 
 use super::port_filter::Filter;
 use super::proxy::Proxies;
-use super::refusals::Refusals;
+use super::proxy::Refusals;
 use super::{NetworkFault, Networks, Record};
 
 /// A sandbox's rules without their secrets, in its network's directory.

@@ -10,7 +10,7 @@ use ipnet::Ipv4Net;
 use sandkeeper_agent_base::netns;
 use sandkeeper_agent_base::userns::{IdMap, is_rootless};
 
-use super::dns_relay::DnsRelay;
+use super::dns::relay::DnsRelay;
 use super::host_forwarding::HostForwarding;
 use super::nat::Nat;
 use super::port_filter::Filter;

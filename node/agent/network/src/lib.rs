@@ -22,18 +22,15 @@
     reason = "only sibling crates use what is not re-exported"
 )]
 
-mod builds;
+mod access;
 pub mod config;
-mod connections;
-mod dial;
-pub(crate) mod dns_relay;
+mod dns;
 mod egress;
 pub mod firewall;
 mod forwarder;
 mod host_forwarding;
 mod hub;
 mod links;
-mod name_servers;
 mod nat;
 mod open_firewall;
 mod pasta;
@@ -42,10 +39,8 @@ mod port_filter;
 mod prepare;
 pub(crate) mod proxy;
 mod recovery;
-mod refusals;
 mod spares;
 pub mod stages;
-mod tap;
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -68,8 +63,8 @@ use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-pub use self::connections::Connection;
-use self::dns_relay::DnsRelay;
+pub use self::access::{Connection, GuestNetwork, TAP};
+use self::dns::relay::DnsRelay;
 use self::forwarder::{Files, Supervisor};
 use self::host_forwarding::HostForwarding;
 use self::hub::Hub;
@@ -78,8 +73,7 @@ pub use self::plan::unusable as unusable_subnet;
 use self::plan::{Addresses, Names};
 pub use self::prepare::check_egress;
 pub use self::prepare::spare_subnet;
-pub use self::refusals::Refusals;
-pub use self::tap::{GuestNetwork, TAP};
+pub use self::proxy::Refusals;
 use crate::config::NetworkConfig;
 
 /// The most concurrent namespace changes. The kernel serializes them.
@@ -164,7 +158,7 @@ pub struct Networks {
     program: PathBuf,
     places: Mutex<BTreeMap<String, Arc<tokio::sync::Mutex<Place>>>>,
     addresses: Mutex<Addresses>,
-    connections: tokio::sync::Mutex<connections::Snapshot>,
+    connections: tokio::sync::Mutex<access::Snapshot>,
     proxied: egress::Proxied,
     permits: Semaphore,
     tasks: TaskTracker,

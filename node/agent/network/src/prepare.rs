@@ -7,8 +7,9 @@ use ipnet::Ipv4Net;
 use sandkeeper_agent_base::userns::is_rootless;
 use sandkeeper_agent_base::{files, netns};
 
+use super::dns::name_servers;
 use super::nat::{self, Nat};
-use super::{hub, name_servers, pasta, plan};
+use super::{hub, pasta, plan};
 use crate::config::NetworkConfig;
 
 /// Checks whether an agent of this user could give its sandboxes egress. The error says what to do. Blocks.

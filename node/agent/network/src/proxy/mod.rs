@@ -4,6 +4,7 @@
 //! their open connections. Architecture invariant: every proxy has acknowledged every change, or has been killed.
 
 mod protocol;
+mod refusals;
 pub(crate) mod shim;
 
 use std::collections::HashMap;
@@ -25,8 +26,8 @@ use sandkeeper_proto::v1;
 use tokio::time::{sleep, timeout};
 
 use self::protocol::{Reach, Request, Response, Sandbox, Sandboxes, Settings};
+pub use self::refusals::Refusals;
 use super::hub::Hub;
-use super::refusals::Refusals;
 use sandkeeper_agent_shared_shim::{EGRESS, SharedShim, is_gone, message};
 
 /// How long a proxy may take to respond, or to die.

@@ -41,7 +41,7 @@ const REFRESH_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Starts and stops an agent's relay. Its methods block.
 #[derive(Clone, Debug)]
-pub(super) struct DnsRelay {
+pub(crate) struct DnsRelay {
     program: PathBuf,
     /// Names the process.
     record: PathBuf,
@@ -49,7 +49,7 @@ pub(super) struct DnsRelay {
 }
 
 impl DnsRelay {
-    pub(super) fn new(program: &Path, data_dir: &Path) -> Self {
+    pub(crate) fn new(program: &Path, data_dir: &Path) -> Self {
         Self {
             program: program.to_owned(),
             record: data_dir.join("dns-relay.json"),
@@ -58,7 +58,7 @@ impl DnsRelay {
     }
 
     /// Starts it unless it runs. The calling thread must be in the host's network.
-    pub(super) fn start(&self, hub: &Path, address: Ipv4Addr) -> io::Result<()> {
+    pub(crate) fn start(&self, hub: &Path, address: Ipv4Addr) -> io::Result<()> {
         let udp = match netns::inside(hub, || std::net::UdpSocket::bind((address, PORT))) {
             Err(error) if error.kind() == ErrorKind::AddrInUse => return Ok(()),
             bound => bound?,
@@ -82,7 +82,7 @@ impl DnsRelay {
         })
     }
 
-    pub(super) fn stop(&self) -> io::Result<()> {
+    pub(crate) fn stop(&self) -> io::Result<()> {
         let Some(process) = read_record::<ShimProcess>(&self.record)? else { return Ok(()) };
         process.signal(Signal::SIGKILL);
         files::remove(&self.record).map_err(io::Error::other)

@@ -3,19 +3,19 @@
 use std::fs;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, ToSocketAddrs as _};
 
-pub(super) const PORT: u16 = 53;
+pub(crate) const PORT: u16 = 53;
 const RESOLV_CONF: &str = "/etc/resolv.conf";
 /// Lists the upstreams of systemd's loopback resolver.
 const RESOLVED_CONF: &str = "/run/systemd/resolve/resolv.conf";
 
 /// Those that the host's programs use. Like the C library, this falls back to loopback.
-pub(super) fn of_host() -> Vec<SocketAddr> {
+pub(crate) fn of_host() -> Vec<SocketAddr> {
     let servers = parse(&fs::read_to_string(RESOLV_CONF).unwrap_or_default());
     if servers.is_empty() { vec![(Ipv4Addr::LOCALHOST, PORT).into()] } else { servers }
 }
 
 /// Those that sandboxes can reach too, if there are any.
-pub(super) fn for_sandboxes() -> Option<Vec<Ipv4Addr>> {
+pub(crate) fn for_sandboxes() -> Option<Vec<Ipv4Addr>> {
     let known = [RESOLV_CONF, RESOLVED_CONF].into_iter().flat_map(fs::read_to_string);
     known.map(|content| reachable(&content)).find(|servers| !servers.is_empty())
 }

@@ -8,7 +8,7 @@ use sandkeeper_agent_base::spec::{NetworkMode, SandboxSpec};
 use sandkeeper_agent_base::userns::is_rootless;
 use sandkeeper_proto::v1::EgressOutcome;
 
-use super::{NetworkFault, Networks, links, pasta, plan};
+use crate::{NetworkFault, Networks, links, pasta, plan};
 
 /// The most refused hosts that a failed build names.
 const NAMED_REFUSALS: usize = 5;

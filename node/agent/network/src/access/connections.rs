@@ -12,7 +12,7 @@ use sandkeeper_agent_base::netns;
 use sandkeeper_agent_base::spec::SandboxSpec;
 use tokio::time::{Instant, sleep_until};
 
-use super::Networks;
+use crate::Networks;
 
 /// The kernel's tables are read at most this often, for all sandboxes together.
 const READ_INTERVAL: Duration = Duration::from_millis(500);
@@ -28,7 +28,7 @@ pub struct Connection {
 /// All connections at one time. Only the side that closes first remembers a connection, so both sides are listed where
 /// they are on this host.
 #[derive(Debug, Default)]
-pub(super) struct Snapshot {
+pub(crate) struct Snapshot {
     /// When the read began.
     taken: Option<Instant>,
     /// The host's connections, by each of their ports that is on this host.

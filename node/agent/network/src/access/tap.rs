@@ -4,7 +4,7 @@
 //! guest ── tap0 ◄── redirect ──► eth0 ── filtered, isolated port of the bridge
 //! ```
 //! The guest takes over the addresses of `eth0`, so the rest of the network treats it like any sandbox. It can send any
-//! frame, so only untagged IPv4 and ARP are redirected, and [`super::port_filter`] always checks their addresses.
+//! frame, so only untagged IPv4 and ARP are redirected, and [`crate::port_filter`] always checks their addresses.
 
 use std::net::Ipv4Addr;
 
@@ -12,9 +12,9 @@ use ipnet::Ipv4Net;
 use sandkeeper_agent_base::netns;
 use sandkeeper_agent_base::spec::{NetworkMode, SandboxSpec};
 
-use super::links::{self, INSIDE};
-use super::nat::nft;
-use super::{Networks, plan};
+use crate::links::{self, INSIDE};
+use crate::nat::nft;
+use crate::{Networks, plan};
 
 /// The name of the tap device in a sandbox's network namespace.
 pub const TAP: &str = "tap0";

@@ -9,7 +9,7 @@ use sandkeeper_agent_base::spec::{NetworkMode, SandboxSpec};
 use socket2::{Domain, Socket, Type};
 use tokio::net::{TcpSocket, TcpStream};
 
-use super::Networks;
+use crate::Networks;
 
 impl Networks {
     /// Connects to a port of a sandbox, whether it is published or not.

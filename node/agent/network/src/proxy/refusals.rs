@@ -24,7 +24,7 @@ struct Queue {
 }
 
 impl Refusals {
-    pub(super) fn add(&self, sandbox_id: &str, entries: Vec<v1::EgressLogEntry>) {
+    pub(crate) fn add(&self, sandbox_id: &str, entries: Vec<v1::EgressLogEntry>) {
         let Queue { waiting, dropped } = &mut *self.queue.lock();
         let refusal = |entry| v1::EgressRefusal { sandbox_id: sandbox_id.to_owned(), entry: Some(entry) };
         waiting.extend(entries.into_iter().map(refusal));
@@ -32,7 +32,7 @@ impl Refusals {
     }
 
     /// Asks for a heartbeat now if a sandbox that ends has refusals. Control nodes are about to forget its name.
-    pub(super) fn flush(&self, sandbox_id: &str) {
+    pub(crate) fn flush(&self, sandbox_id: &str) {
         if self.queue.lock().waiting.iter().any(|refusal| refusal.sandbox_id == sandbox_id) {
             self.urgent.notify_one();
         }
