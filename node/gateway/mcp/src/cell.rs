@@ -123,8 +123,10 @@ impl Response {
                 let text = text + "\n";
                 self.results.push(text.as_bytes());
                 self.record.print(&text);
-                if let Some((data, kind)) = png.zip(Some("image/png")).or(jpeg.zip(Some("image/jpeg"))) {
-                    self.add_image(data, kind);
+                if let Some(data) = png {
+                    self.add_image(data, "image/png");
+                } else if let Some(data) = jpeg {
+                    self.add_image(data, "image/jpeg");
                 }
             }
             "end_of_execution" => {
@@ -177,9 +179,13 @@ impl Response {
         if [&self.stdout, &self.stderr, &self.results, &self.error].into_iter().any(Excerpt::is_truncated) {
             self.note("The output is truncated. To see all, write it to a file and call read_file.");
         }
-        let [stdout, stderr, results, error] =
-            [self.stdout, self.stderr, self.results, self.error].map(Excerpt::into_text);
-        let outcome = Outcome { stdout, stderr, results, error, notes: self.notes.into_iter().collect() };
+        let outcome = Outcome {
+            stdout: self.stdout.into_text(),
+            stderr: self.stderr.into_text(),
+            results: self.results.into_text(),
+            error: self.error.into_text(),
+            notes: self.notes.into_iter().collect(),
+        };
         let mut result = CallToolResult::structured(serde_json::json!(outcome));
         result.content.extend(self.images);
         Ok(result)

@@ -81,6 +81,7 @@ impl Scope {
         let seconds = run.timeout_seconds.or((!run.background).then_some(DEFAULT_TIMEOUT_SECONDS));
         let timeout = Duration::from_secs(seconds.unwrap_or_default().into());
         let target = self.enter(&run.sandbox, timeout).await?;
+        // The sandbox's activity shows the model's command line, not the wrapper that selects the shell.
         let label = v1::ActivityLabel { subject: run.command.clone(), ..Default::default() };
         let command = v1::ExecCommand {
             activity: Some(label.into()),
@@ -107,6 +108,7 @@ impl Scope {
                 input.end().await;
             }
         };
+        // Input and output flow together, or a command that fills its output would never read its input.
         let both = async { tokio::join!(feed, collect(output, timeout)).1 };
         let Ok(outcome) = tokio::time::timeout(timeout + REPORT_WITHIN, both).await else {
             let message =

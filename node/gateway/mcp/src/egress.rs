@@ -48,7 +48,7 @@ pub(crate) struct Egress {
 
 impl Egress {
     /// None if the sandbox has no rules.
-    pub(crate) fn of(sandbox: &v1::Sandbox) -> Option<Self> {
+    pub(crate) fn from_sandbox(sandbox: &v1::Sandbox) -> Option<Self> {
         let options = sandbox.options.as_deref().cloned().unwrap_or_default();
         let rules = options.egress_headers.iter().filter_map(|text| text.parse::<HeaderRule>().ok());
         let headers: Vec<_> = rules.map(|rule| format!("{}={}", rule.host, rule.name)).collect();
@@ -132,7 +132,7 @@ impl Scope {
         )
     )]
     async fn set_egress(&self, Parameters(set): Parameters<SetEgress>) -> Result<Json<Changed>, ToolError> {
-        let wanted = self.wanted_egress(set.egress_allow, set.egress_deny, set.egress_headers)?;
+        let requested = self.parse_egress(set.egress_allow, set.egress_deny, set.egress_headers)?;
         let found = self.client.get(self.by_name(&set.sandbox)?, v1::ReadOptions::default()).await?;
         let sandbox = found.sandbox.unwrap_or_default();
         if !is_ours(&sandbox) {
@@ -142,11 +142,11 @@ impl Scope {
             ));
         }
         let trusts_proxy = sandbox.options.as_ref().is_some_and(|options| options.egress_intercept);
-        if !trusts_proxy && !wanted.headers.is_empty() {
+        if !trusts_proxy && !requested.headers.is_empty() {
             let problem = "needs a sandbox that had headers at its start. Pass them to create_sandbox";
             return Err(ToolError::invalid("egress_headers", problem));
         }
-        let mut limit = match self.egress_limit(&sandbox.template).await? {
+        let mut limit = match self.load_egress_limit(&sandbox.template).await? {
             Some(limit) => limit,
             // Without the template, the rules can only become narrower.
             None => RuleSet {
@@ -156,9 +156,9 @@ impl Scope {
         };
         // The template may have got its headers after the sandbox was created.
         limit.headers.retain(|_| trusts_proxy);
-        let request = narrowed(wanted, &limit)?.update(self.by_name(&set.sandbox)?);
+        let request = narrowed(requested, &limit)?.update(self.by_name(&set.sandbox)?);
         let updated = self.client.update(request).await?;
-        Ok(Json(Changed { egress: updated.sandbox.as_ref().and_then(Egress::of) }))
+        Ok(Json(Changed { egress: updated.sandbox.as_ref().and_then(Egress::from_sandbox) }))
     }
 
     #[tool(
@@ -193,29 +193,31 @@ impl Scope {
 
 impl Scope {
     /// Parses the rules that the model asks for.
-    pub(crate) fn wanted_egress(
+    pub(crate) fn parse_egress(
         &self,
         allow: Option<Vec<String>>,
         egress_deny: Vec<String>,
         egress_headers: Vec<String>,
     ) -> Result<RuleSet, ToolError> {
         let options = v1::SandboxOptions { egress_deny, egress_headers, ..Default::default() };
-        let wanted = RuleSet::parse(allow.map(|allow| v1::Egress { allow }).as_ref(), Some(&options))
+        let requested = RuleSet::parse(allow.map(|allow| v1::Egress { allow }).as_ref(), Some(&options))
             .map_err(ToolError)?;
         // The whole rule must match, because servers echo some headers in their responses.
         let is_allowed =
             |rule: &HeaderRule| rule.secrets().next().is_none() || self.config.allowed_headers.contains(rule);
-        if !wanted.headers.iter().all(is_allowed) {
+        if !requested.headers.iter().all(is_allowed) {
             let problem = "may use a secret only in a rule from list_secrets. Do not retry with other rules. The user can \
                            offer one with `sandkeeper mcp --allow-header`";
             return Err(ToolError::invalid("egress_headers", problem));
         }
-        Ok(wanted)
+        Ok(requested)
     }
 
     /// The rules that a sandbox of this template must stay within. A sandbox from an image has the limits of the default
     /// template, but not its headers. None: the template does not exist, or is another namespace's and not shared.
-    pub(crate) async fn egress_limit(&self, template: &str) -> Result<Option<RuleSet>, ToolError> {
+    ///
+    /// Reading the default template also updates [`Scope::image_limit`].
+    pub(crate) async fn load_egress_limit(&self, template: &str) -> Result<Option<RuleSet>, ToolError> {
         let name = if template.is_empty() { self.config.template.as_deref() } else { Some(template) };
         let Some(name) = name else { return Ok(Some(RuleSet::default())) };
         let Some(found) = self.client.find_template(&self.config.namespace, name).await? else {
@@ -232,14 +234,14 @@ impl Scope {
 }
 
 /// Combines the model's rules with their limit. A destination that is wholly outside of it is an error.
-pub(crate) fn narrowed(wanted: RuleSet, limit: &RuleSet) -> Result<RuleSet, ToolError> {
+pub(crate) fn narrowed(requested: RuleSet, limit: &RuleSet) -> Result<RuleSet, ToolError> {
     let is_outside = |rule: &&Rule| {
         limit.allow.as_ref().is_some_and(|allowed| allowed.iter().all(|limit| rule.overlap(limit).is_none()))
     };
-    if let Some(rule) = wanted.allow.iter().flatten().find(is_outside) {
+    if let Some(rule) = requested.allow.iter().flatten().find(is_outside) {
         let problem =
             format_args!("has {rule}, which the template does not allow. Only the user can change that");
         return Err(ToolError::invalid("egress_allow", problem));
     }
-    wanted.within(limit).map_err(ToolError)
+    requested.within(limit).map_err(ToolError)
 }

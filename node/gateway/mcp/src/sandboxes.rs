@@ -6,17 +6,19 @@ use rmcp::handler::server::wrapper::{Json, Parameters};
 use rmcp::{schemars, tool, tool_router};
 use sandkeeper_client::{split_template, v1, versions};
 use sandkeeper_egress_rules::RuleSet;
+use sandkeeper_system::unix_time;
+use sandkeeper_vocabulary::{labels, nanos};
 use serde::{Deserialize, Serialize};
 
 use crate::egress::{self, Egress};
 use crate::error::ToolError;
-use crate::scope::{CREATED_BY, START_DEADLINE, Scope, now};
+use crate::scope::{CREATOR, START_DEADLINE, Scope};
 
 const PAGE_SIZE: u32 = 100;
 /// The main command of a sandbox from an image. It runs no program, so no command can kill it.
-const PAUSE: &[&str] = &[":pause"];
-/// Replaces [`PAUSE`] in a cluster whose agents may lack it. Not every `sleep` accepts `infinity`.
-const SLEEP: &[&str] = &["sleep", "2147483647"];
+const PAUSE_COMMAND: &[&str] = &[":pause"];
+/// Replaces [`PAUSE_COMMAND`] in a cluster whose agents may lack it. Not every `sleep` accepts `infinity`.
+const SLEEP_COMMAND: &[&str] = &["sleep", "2147483647"];
 
 #[derive(Deserialize, schemars::JsonSchema)]
 #[serde(deny_unknown_fields)]
@@ -112,9 +114,10 @@ impl From<v1::Sandbox> for Sandbox {
             v1::Phase::Failed if sandbox.exit_code == Some(0) => "exited".to_owned(),
             phase => phase.as_str_name().trim_start_matches("PHASE_").to_ascii_lowercase(),
         };
-        let egress = Egress::of(&sandbox);
+        let egress = Egress::from_sandbox(&sandbox);
         let v1::Sandbox { name, reason, template, image, expire_time, .. } = sandbox;
-        let expires_in_seconds = (expire_time != 0).then(|| (expire_time - now()).max(0) / 1_000_000_000);
+        let expires_in_seconds =
+            (expire_time != 0).then(|| (expire_time - unix_time::now_nanos()).max(0) / nanos::SECOND);
         Self { name, phase, reason, template, image, expires_in_seconds, egress }
     }
 }
@@ -148,7 +151,7 @@ impl Scope {
             name: given(create.name).unwrap_or_else(|| format!("mcp-{random:08x}")),
             envs: create.env,
             resources: cpu_millis.or(memory_bytes).map(|_| v1::Resources { cpu_millis, memory_bytes }),
-            labels: [(CREATED_BY.0.to_owned(), CREATED_BY.1.to_owned())].into(),
+            labels: [(labels::CREATED_BY.to_owned(), CREATOR.to_owned())].into(),
             mode: v1::Mode::Strong.into(),
             expiry: Some(v1::create_sandbox_request::Expiry::Ttl(ttl)),
             ..Default::default()
@@ -158,7 +161,7 @@ impl Scope {
             (None, Some(image)) => {
                 request.image = image;
                 let has_pause = self.client.has_version(versions::PAUSE_ON_ALL_AGENTS).await?;
-                let command = if has_pause { PAUSE } else { SLEEP };
+                let command = if has_pause { PAUSE_COMMAND } else { SLEEP_COMMAND };
                 request.command = command.iter().map(|word| (*word).to_owned()).collect();
             }
             (template, None) => {
@@ -168,16 +171,16 @@ impl Scope {
                 request.template = template.ok_or_else(|| ToolError::invalid("template", problem))?;
             }
         }
-        let wanted = self.wanted_egress(create.egress_allow, create.egress_deny, create.egress_headers)?;
+        let requested = self.parse_egress(create.egress_allow, create.egress_deny, create.egress_headers)?;
         // A sandbox from a template inherits its rules.
-        if wanted != RuleSet::default() || request.template.is_empty() {
+        if requested != RuleSet::default() || request.template.is_empty() {
             let missing = "The template does not exist. An image gets its egress rules from the server's default \
                            template, so it needs that one. Call list_templates.";
-            let limit = match self.egress_limit(&request.template).await? {
+            let limit = match self.load_egress_limit(&request.template).await? {
                 None if request.template.is_empty() => self.image_limit.lock().await.clone(),
                 limit => limit,
             };
-            egress::narrowed(wanted, &limit.ok_or_else(|| ToolError(missing.to_owned()))?)?
+            egress::narrowed(requested, &limit.ok_or_else(|| ToolError(missing.to_owned()))?)?
                 .apply_to(&mut request);
         }
         // An operator's credentials could use any template, but the model is confined to one namespace.

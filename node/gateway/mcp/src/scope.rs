@@ -1,17 +1,19 @@
 //! What all tools share: the client, the namespace and the lifetime of sandboxes.
 
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 use sandkeeper_client::{Client, v1};
 use sandkeeper_egress_rules::{HeaderRule, RuleSet};
+use sandkeeper_system::unix_time;
+use sandkeeper_vocabulary::labels::CREATED_BY;
 use tokio::sync::Mutex;
 
 use crate::error::ToolError;
 
 /// How long a sandbox outlives its last use, unless [`Config::ttl`] is changed.
 pub const DEFAULT_TTL: Duration = Duration::from_hours(1);
-/// The key and value of the label on the sandboxes that this server creates.
-pub(crate) const CREATED_BY: (&str, &str) = ("sandkeeper/created-by", "mcp");
+/// The value of [`CREATED_BY`] on the sandboxes that this server creates.
+pub(crate) const CREATOR: &str = "mcp";
 /// How long a sandbox may take to start, which can include an image pull.
 pub(crate) const START_DEADLINE: Duration = Duration::from_mins(5);
 
@@ -60,7 +62,7 @@ impl Scope {
         let target = self.by_name(name)?;
         let found = self.client.get(target.clone(), v1::ReadOptions::default()).await?;
         let sandbox = found.sandbox.unwrap_or_default();
-        if needs_extension(&sandbox, now(), self.config.ttl, busy_for) {
+        if needs_extension(&sandbox, unix_time::now_nanos(), self.config.ttl, busy_for) {
             let update = v1::UpdateSandboxRequest {
                 r#ref: Some(target.clone()),
                 update_mask: Some(prost_types::FieldMask { paths: vec!["ttl".to_owned()] }),
@@ -99,18 +101,13 @@ impl Scope {
     }
 }
 
-/// The current time in Unix nanoseconds.
-pub(crate) fn now() -> i64 {
-    nanos(SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default())
-}
-
 fn nanos(duration: Duration) -> i64 {
     i64::try_from(duration.as_nanos()).unwrap_or(i64::MAX)
 }
 
 /// Whether this server, or an earlier one, has created the sandbox.
 pub(crate) fn is_ours(sandbox: &v1::Sandbox) -> bool {
-    sandbox.labels.get(CREATED_BY.0).is_some_and(|creator| creator == CREATED_BY.1)
+    sandbox.labels.get(CREATED_BY).is_some_and(|creator| creator == CREATOR)
 }
 
 /// Whether to postpone the expiry of a sandbox. To save writes, that is skipped while it would move by less than a tenth of
@@ -130,7 +127,7 @@ mod tests {
         let needs = |sandbox: &v1::Sandbox, now| {
             needs_extension(sandbox, now, Duration::from_nanos(1_000), Duration::from_nanos(50))
         };
-        let labels = [(CREATED_BY.0.to_owned(), CREATED_BY.1.to_owned())].into();
+        let labels = [(CREATED_BY.to_owned(), CREATOR.to_owned())].into();
         let own = v1::Sandbox { labels, expire_time: 1_000, ..Default::default() };
         assert_eq!([-500, 49, 50].map(|now| needs(&own, now)), [true, false, true]);
         let permanent = v1::Sandbox { expire_time: 0, ..own };

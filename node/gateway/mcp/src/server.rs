@@ -13,7 +13,8 @@ use rmcp::model::{
 };
 use rmcp::service::{QuitReason, RequestContext, ServerInitializeError};
 use rmcp::{ErrorData, RoleServer, ServerHandler, ServiceExt, tool_handler};
-use sandkeeper_client::{Client, text};
+use sandkeeper_client::Client;
+use sandkeeper_redaction::text;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep};
 
@@ -62,7 +63,7 @@ async fn serve(client: Client, config: Config) -> Result<(), ServeError> {
     }
     let scope = Scope { client, config, image_limit: None.into() };
     // This records the default template's rules. If it fails, a create from an image needs the template.
-    let _ = scope.egress_limit("").await;
+    let _ = scope.load_egress_limit("").await;
     let server = Server { scope, tools, calls: Semaphore::new(MAX_CALLS) };
     let session = match server.serve(Stdio::new()).await {
         Ok(session) => session,

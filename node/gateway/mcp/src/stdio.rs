@@ -6,7 +6,7 @@ use rmcp::model::{ClientJsonRpcMessage, JsonRpcMessage, ServerJsonRpcMessage};
 use rmcp::transport::Transport;
 use rmcp::transport::async_rw::AsyncRwTransport;
 use rmcp::{ErrorData, RoleServer, serde_json};
-use sandkeeper_client::text;
+use sandkeeper_redaction::text;
 use tokio::io::{AsyncBufReadExt, BufReader, Empty, Stdin, Stdout, empty, stdin, stdout};
 use tokio::task::JoinSet;
 
@@ -21,6 +21,15 @@ const BYTE_ORDER_MARK: &[u8] = "\u{feff}".as_bytes();
 enum Line {
     Whole(Vec<u8>),
     TooLarge(Outline),
+}
+
+/// What the transport does with a line.
+enum Parsed {
+    Message(Box<ClientJsonRpcMessage>),
+    /// It cannot be read, and gets this response.
+    Refused(Box<ServerJsonRpcMessage>),
+    /// It cannot be read, and needs no response.
+    Ignored,
 }
 
 impl Default for Line {
@@ -48,8 +57,7 @@ impl Line {
         matches!(self, Self::Whole(bytes) if bytes.trim_ascii().is_empty())
     }
 
-    /// The message, or else the response that the line needs, if it needs one.
-    fn parse(self) -> Result<ClientJsonRpcMessage, Option<ServerJsonRpcMessage>> {
+    fn parse(self) -> Parsed {
         let bytes = match self {
             Self::Whole(bytes) => bytes,
             Self::TooLarge(outline) => {
@@ -57,20 +65,20 @@ impl Line {
                     "The message is larger than the limit of {} MiB. Write a large file in parts, with `append`.",
                     MAX_MESSAGE_BYTES >> 20
                 );
-                return Err(refusal(&outline, ErrorData::invalid_request(problem, None)));
+                return refusal(&outline, ErrorData::invalid_request(problem, None));
             }
         };
         let has_id = || outline(&bytes).fields().is_some_and(|fields| fields.contains_key("id"));
         let error = match serde_json::from_slice(without_mark(&bytes)) {
             // A request with an invalid id is parsed as a notification.
             Ok(JsonRpcMessage::Notification(_)) if has_id() => invalid(),
-            Ok(message) => return Ok(message),
+            Ok(message) => return Parsed::Message(Box::new(message)),
             Err(error) if error.is_data() => invalid(),
             Err(error) => {
                 ErrorData::parse_error(format!("The message cannot be read as JSON: {error}."), None)
             }
         };
-        Err(refusal(&outline(&bytes), error))
+        refusal(&outline(&bytes), error)
     }
 }
 
@@ -91,12 +99,12 @@ fn invalid() -> ErrorData {
 }
 
 /// The response to a message that cannot be read. Notifications and responses get none.
-fn refusal(outline: &Outline, error: ErrorData) -> Option<ServerJsonRpcMessage> {
+fn refusal(outline: &Outline, error: ErrorData) -> Parsed {
     let mut fields = outline.fields().unwrap_or_default();
     let has = |name| fields.contains_key(name);
     let needs_none = if has("method") { !has("id") } else { has("result") || has("error") };
     let id = fields.remove("id").and_then(|id| serde_json::from_value(id).ok());
-    (!needs_none).then(|| JsonRpcMessage::error(error, id))
+    if needs_none { Parsed::Ignored } else { Parsed::Refused(Box::new(JsonRpcMessage::error(error, id))) }
 }
 
 /// Reads and writes one message per line.
@@ -163,12 +171,12 @@ impl Transport<RoleServer> for Stdio {
                 written.ok()?.ok()?;
             }
             match self.read_line().await?.parse() {
-                Ok(message) => return Some(message),
-                Err(Some(refusal)) => {
-                    let write = self.send(refusal);
+                Parsed::Message(message) => return Some(*message),
+                Parsed::Refused(refusal) => {
+                    let write = self.send(*refusal);
                     self.refusing.spawn(write);
                 }
-                Err(None) => {}
+                Parsed::Ignored => {}
             }
         }
     }
