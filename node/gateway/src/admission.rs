@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 use sandkeeper_client::{Reason, v1};
 use sandkeeper_transport::shares::{Claim, Full, Permit, Pool};
 
-use crate::config::Config;
+use crate::config::{Config, Limit};
 use crate::error::ApiError;
 
 /// A request may hold this much without using the memory pool, so that large bodies do not block small requests. Larger
@@ -28,15 +28,16 @@ const NO_NAMESPACE: &str = "";
 pub(crate) struct Capacity {
     requests: Pool,
     transfers: Pool,
-    /// Far fewer than the requests, so that those which would free capacity are still admitted. By default, a namespace's
-    /// share is also below a control node's limit on one user's calls.
+    /// The requests that wait for the cluster's capacity. They are a small part of all requests, so that those which would
+    /// free capacity are still admitted. By default, a namespace's share is also below a control node's limit on one user's
+    /// calls.
     queued: Pool,
     memory: Pool,
 }
 
 impl Capacity {
     pub(crate) fn new(config: &Config) -> Self {
-        let (requests, remedy) = config.requests();
+        let Limit { size: requests, remedy } = config.requests();
         Self {
             requests: Pool::new(requests, "open requests of this gateway", remedy),
             transfers: Pool::new(requests.div_ceil(4), "file transfers of this gateway", remedy),
@@ -94,7 +95,7 @@ impl Admission {
     }
 
     /// The admission of a request. One that has not passed the router shares nothing.
-    pub(crate) fn of(extensions: &Extensions) -> Self {
+    pub(crate) fn from_extensions(extensions: &Extensions) -> Self {
         extensions.get().cloned().unwrap_or_else(|| Self::new(Capacity::new(&Config::default())))
     }
 
@@ -162,7 +163,7 @@ impl<S: Send + Sync> FromRequestParts<S> for Admission {
     type Rejection = Infallible;
 
     async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, Infallible> {
-        Ok(Self::of(&parts.extensions))
+        Ok(Self::from_extensions(&parts.extensions))
     }
 }
 
@@ -173,6 +174,6 @@ impl<S: Send + Sync> FromRequestParts<S> for Transfer {
     type Rejection = ApiError;
 
     async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, ApiError> {
-        Admission::of(&parts.extensions).transfer().map(|()| Self)
+        Admission::from_extensions(&parts.extensions).transfer().map(|()| Self)
     }
 }

@@ -8,13 +8,19 @@ use parking_lot::Mutex;
 use tokio::sync::OnceCell;
 
 /// A full cache is emptied.
-const ENTRIES: usize = 16_384;
+const MAX_ENTRIES: usize = 16_384;
 
 /// Values that expire.
 pub(crate) struct Cache<V, E> {
     lifetime: Duration,
-    entries: Mutex<HashMap<String, (Instant, V)>>,
+    entries: Mutex<HashMap<String, Entry<V>>>,
     reads: Mutex<HashMap<String, Weak<Read<V, E>>>>,
+}
+
+struct Entry<V> {
+    /// When its read began.
+    since: Instant,
+    value: V,
 }
 
 /// A read in progress, shared by the callers that wait for it.
@@ -41,18 +47,24 @@ impl<V: Clone, E: Clone> Cache<V, E> {
     ///
     /// Concurrent callers share one read. Otherwise a slow cluster would get a call from each, and slow down further.
     pub(crate) async fn get_or(&self, key: &str, read: impl Future<Output = Result<V, E>>) -> Result<V, E> {
-        let cached =
-            self.entries.lock().get(key).filter(|(since, _)| since.elapsed() < self.lifetime).cloned();
-        if let Some((_, value)) = cached {
+        if let Some(value) = self.fresh(key) {
             return Ok(value);
         }
         let shared = self.join_read(key);
         let read_and_keep = async || {
             let value = read.await?;
-            insert(&mut self.entries.lock(), key, (shared.since, value.clone()));
+            insert(&mut self.entries.lock(), key, Entry { since: shared.since, value: value.clone() });
             Ok(value)
         };
         shared.result.get_or_init(read_and_keep).await.clone()
+    }
+
+    fn fresh(&self, key: &str) -> Option<V> {
+        let entries = self.entries.lock();
+        entries
+            .get(key)
+            .filter(|entry| entry.since.elapsed() < self.lifetime)
+            .map(|entry| entry.value.clone())
     }
 
     /// The read in progress if its result would still be fresh, or else a new one.
@@ -70,7 +82,7 @@ impl<V: Clone, E: Clone> Cache<V, E> {
 }
 
 fn insert<T>(map: &mut HashMap<String, T>, key: &str, value: T) {
-    if map.len() >= ENTRIES {
+    if map.len() >= MAX_ENTRIES {
         map.clear();
     }
     map.insert(key.to_owned(), value);

@@ -6,7 +6,8 @@ use axum::http::header::{RETRY_AFTER, WWW_AUTHENTICATE};
 use axum::http::{HeaderValue, StatusCode};
 use axum::response::{IntoResponse, Response};
 use sandkeeper_client::v1::ErrorCause;
-use sandkeeper_client::{ClientError, Code, Reason, Retry, UploadError, text};
+use sandkeeper_client::{ClientError, Code, Reason, Retry, UploadError};
+use sandkeeper_redaction::text;
 use sandkeeper_transport::status::code_of;
 use serde::Serialize;
 

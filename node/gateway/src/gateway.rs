@@ -23,7 +23,7 @@ use crate::tokens::identities::Identities;
 use crate::tokens::lookups::Lookups;
 use crate::tokens::signing::{Issuer, SigningKey};
 
-/// For how many sandboxes [`Known`] is cached. A full cache is emptied.
+/// For how many sandboxes [`SandboxFacts`] is cached. A full cache is emptied.
 const CACHED_SANDBOXES: usize = 65_536;
 const RULES_CACHED_FOR: Duration = Duration::from_secs(1);
 
@@ -33,13 +33,13 @@ pub struct Gateway(Arc<Shared>);
 
 /// What does not change during the life of a sandbox.
 #[derive(Clone)]
-pub(crate) struct Known {
+pub(crate) struct SandboxFacts {
     pub namespace: String,
     /// See [`template_id`].
     pub template: String,
 }
 
-impl From<&v1::Sandbox> for Known {
+impl From<&v1::Sandbox> for SandboxFacts {
     fn from(sandbox: &v1::Sandbox) -> Self {
         Self { namespace: sandbox.namespace.clone(), template: template_id(sandbox) }
     }
@@ -54,7 +54,7 @@ struct Shared {
     rules: Cache<Arc<v1::SandboxRules>, Infallible>,
     identities: Identities,
     /// By sandbox id. Warm instances are left out, because a claim may change their namespace.
-    known: Mutex<HashMap<String, Known>>,
+    facts: Mutex<HashMap<String, SandboxFacts>>,
     lookups: Lookups,
     metrics: Metrics,
     in_progress: TaskTracker,
@@ -79,7 +79,7 @@ impl Gateway {
             key: key.into(),
             rules: Cache::new(RULES_CACHED_FOR),
             identities: Identities::new(deadline),
-            known: Mutex::default(),
+            facts: Mutex::default(),
             lookups: Lookups::new(deadline),
             metrics: Metrics::new(),
             in_progress: TaskTracker::new(),
@@ -178,8 +178,8 @@ impl Gateway {
     /// Reads a sandbox of any namespace with the gateway's own credentials. Check the request's rights before you reveal
     /// anything about it.
     pub(crate) async fn look_up(&self, sandbox_id: &str) -> Result<v1::Sandbox, ApiError> {
-        let is_known = self.0.known.lock().contains_key(sandbox_id);
-        let _turn = self.0.lookups.turn(is_known).await?;
+        let is_known = self.0.facts.lock().contains_key(sandbox_id);
+        let _permit = self.0.lookups.acquire(is_known).await?;
         self.read(sandbox_id).await
     }
 
@@ -199,28 +199,33 @@ impl Gateway {
     }
 
     /// Describes a sandbox, which may no longer exist.
-    pub(crate) async fn known(&self, sandbox_id: &str) -> Result<Known, ApiError> {
-        let cached = self.0.known.lock().get(sandbox_id).cloned();
+    pub(crate) async fn sandbox_facts(&self, sandbox_id: &str) -> Result<SandboxFacts, ApiError> {
+        let cached = self.0.facts.lock().get(sandbox_id).cloned();
         match cached {
-            Some(known) => Ok(known),
-            None => Ok(Known::from(&self.read(sandbox_id).await?)),
+            Some(facts) => Ok(facts),
+            None => Ok(SandboxFacts::from(&self.read(sandbox_id).await?)),
         }
     }
 
-    /// Caches what [`Self::known`] returns, so that it needs no call.
+    /// Caches what [`Self::sandbox_facts`] returns, so that it needs no call.
     pub(crate) fn remember(&self, sandbox: &v1::Sandbox) {
         if sandbox.warm {
             return;
         }
-        let mut known = self.0.known.lock();
-        if known.len() >= CACHED_SANDBOXES {
-            known.clear();
+        let mut facts = self.0.facts.lock();
+        if facts.len() >= CACHED_SANDBOXES {
+            facts.clear();
         }
-        known.insert(sandbox.sandbox_id.clone(), sandbox.into());
+        facts.insert(sandbox.sandbox_id.clone(), sandbox.into());
     }
 }
 
 /// Refers to a sandbox by its id.
 pub(crate) fn by_id(sandbox_id: &str) -> v1::SandboxRef {
     v1::SandboxRef { sandbox_id: sandbox_id.to_owned(), ..v1::SandboxRef::default() }
+}
+
+/// Refers to a sandbox by its id and its namespace.
+pub(crate) fn reference(sandbox: &v1::Sandbox) -> v1::SandboxRef {
+    v1::SandboxRef { namespace: sandbox.namespace.clone(), ..by_id(&sandbox.sandbox_id) }
 }

@@ -10,15 +10,15 @@ use sandkeeper_client::v1::Phase;
 use sandkeeper_client::{Client, ClientError, Code, Reason, v1};
 use tokio::time::{sleep, timeout};
 
-use crate::gateway::by_id;
+use crate::gateway::{by_id, reference};
 
 /// How long a request waits for its sandbox to run.
 pub(crate) const WAKE_TIMEOUT: Duration = Duration::from_secs(60);
 /// How often one call is repeated. A resume that overtakes the agent's freeze is followed by another suspend, because the
 /// agent still reports the sandbox as idle.
-const REPEATS: u32 = 5;
+const MAX_REPEATS: u32 = 5;
 /// The pause before the second repeat. Later pauses are multiples of it.
-const PAUSE: Duration = Duration::from_millis(50);
+const RETRY_PAUSE: Duration = Duration::from_millis(50);
 /// The pauses before the checks of [`undo_late_suspend`].
 const LATE_CHECKS: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(10)];
 /// Every phase but PENDING and ALLOCATED. A wait also ends when the sandbox is gone.
@@ -49,12 +49,13 @@ pub(crate) async fn retrying<T, F>(
 where
     F: Future<Output = Result<T, ClientError>>,
 {
-    for repeat in 0..REPEATS {
+    for repeat in 0..MAX_REPEATS {
         match call().await {
             Err(error) if error.is(Reason::NotRunning) => {
-                sleep(PAUSE * repeat).await;
+                sleep(RETRY_PAUSE * repeat).await;
+                let sandbox = wake(client, sandbox_id).await?;
                 // The call waits for a lost agent by itself.
-                if !matches!(wake(client, sandbox_id).await?.phase(), Phase::Running | Phase::Lost) {
+                if !matches!(sandbox.phase(), Phase::Running | Phase::Lost) {
                     return Err(error);
                 }
             }
@@ -118,7 +119,7 @@ async fn settle(
         if !pause.is_zero() {
             sleep(pause).await;
         }
-        pause = (pause + PAUSE).min(PAUSE * REPEATS);
+        pause = (pause + RETRY_PAUSE).min(RETRY_PAUSE * MAX_REPEATS);
     }
 }
 
@@ -127,8 +128,7 @@ async fn resume_or_start(
     sandbox: &v1::Sandbox,
     queue_timeout: Option<prost_types::Duration>,
 ) -> Result<(), ClientError> {
-    let target = v1::SandboxRef { namespace: sandbox.namespace.clone(), ..by_id(&sandbox.sandbox_id) };
-    let r#ref = Some(target);
+    let r#ref = Some(reference(sandbox));
     let expected_revision = sandbox.revision;
     if sandbox.phase() == Phase::Suspended {
         client

@@ -10,7 +10,7 @@ pub(crate) const HELPER: &str = "/usr/lib/sandkeeper/template";
 pub(crate) const VERIFIED: [&str; 2] = ["/tmp/.started", "/usr/lib/sandkeeper/started"];
 const PROVISION: &str = "/usr/lib/sandkeeper/provision";
 /// All labels that describe a built template begin with this.
-const LABEL_PREFIX: &str = "sandkeeper/template";
+const LABEL_PREFIX: &str = sandkeeper_vocabulary::labels::TEMPLATE;
 
 /// The instruction that writes a file. No line of `content` may be `END`.
 pub(super) fn copy(path: &str, content: &str) -> String {

@@ -38,15 +38,18 @@ pub struct Config {
 }
 
 /// A limit, and how to raise it.
-pub(crate) type Limit = (usize, &'static str);
+pub(crate) struct Limit {
+    pub size: usize,
+    pub remedy: &'static str,
+}
 
 impl Config {
-    /// Each may take two files: its client's connection, and a stream to the cluster.
+    /// The limit on open requests. Each may take two files: its client's connection, and a stream to the cluster.
     pub(crate) fn requests(&self) -> Limit {
         self.within_files(0, 40)
     }
 
-    /// Idle connections are evicted, so a low limit for requests needs no low limit for connections.
+    /// The limit on connections. Idle ones are evicted, so it need not fall with the limit on requests.
     pub(crate) fn connections(&self) -> Limit {
         self.within_files(DEFAULT_REQUESTS, 50)
     }
@@ -55,8 +58,10 @@ impl Config {
     fn within_files(&self, least: usize, percent: u64) -> Limit {
         let wanted = self.max_requests.map_or(DEFAULT_REQUESTS, |count| count.get() as usize).max(least);
         match self.open_files.and_then(|files| usize::try_from(files.saturating_mul(percent) / 100).ok()) {
-            Some(fit) if fit < wanted => (fit, "raise the open file limit (ulimit -n) of the gateway"),
-            _ => (wanted, "raise `max_requests` on the gateway"),
+            Some(fit) if fit < wanted => {
+                Limit { size: fit, remedy: "raise the open file limit (ulimit -n) of the gateway" }
+            }
+            _ => Limit { size: wanted, remedy: "raise `max_requests` on the gateway" },
         }
     }
 

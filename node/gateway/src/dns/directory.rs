@@ -21,7 +21,7 @@ const CACHED_FOR: Duration = Duration::from_secs(1);
 /// The most host names of agents that are resolved at once. Each takes a thread, and cannot be cancelled.
 const RESOLVERS: usize = 16;
 
-pub(super) type Failure = Box<dyn Error + Send + Sync>;
+pub(super) type LookupError = Box<dyn Error + Send + Sync>;
 
 /// Where a sandbox can be reached. It is empty if the sandbox has no published ports, or does not run.
 #[derive(Clone, Debug, Default)]
@@ -39,7 +39,7 @@ pub(super) trait Locate {
         &self,
         namespace: &str,
         name: &str,
-    ) -> impl Future<Output = Result<Option<Location>, Failure>> + Send;
+    ) -> impl Future<Output = Result<Option<Location>, LookupError>> + Send;
 }
 
 /// Reads locations from the cluster.
@@ -60,7 +60,7 @@ impl Directory {
         }
     }
 
-    async fn read(&self, namespace: &str, name: &str) -> Result<Option<Location>, Failure> {
+    async fn read(&self, namespace: &str, name: &str) -> Result<Option<Location>, LookupError> {
         self.rate.admit(namespace)?;
         let client = self.gateway.own_client().acting_for(namespace, "dns")?;
         let target =
@@ -86,7 +86,7 @@ impl Directory {
     }
 
     /// A host name is resolved here, because a CNAME record could not coexist with the SRV records.
-    async fn resolve(&self, host: &str) -> Result<BTreeSet<IpAddr>, Failure> {
+    async fn resolve(&self, host: &str) -> Result<BTreeSet<IpAddr>, LookupError> {
         if let Ok(address) = host.parse() {
             return Ok(BTreeSet::from([address]));
         }
@@ -101,7 +101,7 @@ impl Directory {
 }
 
 impl Locate for Directory {
-    async fn locate(&self, namespace: &str, name: &str) -> Result<Option<Location>, Failure> {
+    async fn locate(&self, namespace: &str, name: &str) -> Result<Option<Location>, LookupError> {
         let read = async { timeout(LOOKUP_TIMEOUT, Box::pin(self.read(namespace, name))).await? };
         let read = async { read.await.map_err(Arc::from) };
         Ok(self.locations.get_or(&format!("{name}.{namespace}"), read).await?)

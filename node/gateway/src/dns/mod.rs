@@ -20,13 +20,13 @@ use self::zone::Transport;
 use crate::gateway::Gateway;
 
 /// The most UDP queries in progress. Further ones wait in the socket's buffer, or are dropped by the kernel.
-const QUERIES: usize = 256;
+const MAX_UDP_QUERIES: usize = 256;
 /// The most TCP connections. Further ones wait to be accepted.
-const CONNECTIONS: usize = 128;
+const MAX_TCP_CONNECTIONS: usize = 128;
 /// The timeout for one TCP query, from the previous response to this query's response.
 const TCP_TIMEOUT: Duration = Duration::from_secs(10);
 /// The largest query. The rest of a larger datagram is lost.
-const QUERY_BYTES: usize = 4_096;
+const MAX_QUERY_BYTES: usize = 4_096;
 /// The pause after a socket has failed, for example for lack of file descriptors.
 const ERROR_PAUSE: Duration = Duration::from_millis(100);
 
@@ -61,7 +61,7 @@ impl DnsListener {
 
 async fn serve_udp(socket: &UdpSocket, directory: &Directory) {
     let queries = stream::repeat(()).then(|()| async move {
-        let mut query = Vec::with_capacity(QUERY_BYTES);
+        let mut query = Vec::with_capacity(MAX_QUERY_BYTES);
         let received = socket.recv_buf_from(&mut query).await;
         Some((query, paused_on_error(received).await?.1))
     });
@@ -73,7 +73,7 @@ async fn serve_udp(socket: &UdpSocket, directory: &Directory) {
             tracing::debug!(%peer, %error, "cannot send a DNS response");
         }
     };
-    queries.for_each_concurrent(QUERIES, respond).await;
+    queries.for_each_concurrent(MAX_UDP_QUERIES, respond).await;
 }
 
 async fn serve_tcp(listener: &TcpListener, directory: &Directory) {
@@ -84,12 +84,12 @@ async fn serve_tcp(listener: &TcpListener, directory: &Directory) {
             while let Ok(Some(())) = timeout(TCP_TIMEOUT, exchange(&mut socket, directory)).await {}
         }
     };
-    connections.for_each_concurrent(CONNECTIONS, serve).await;
+    connections.for_each_concurrent(MAX_TCP_CONNECTIONS, serve).await;
 }
 
 /// Answers one query. `None`: the connection must be closed.
 async fn exchange(socket: &mut TcpStream, directory: &Directory) -> Option<()> {
-    let length = socket.read_u16().await.ok().map(usize::from).filter(|length| *length <= QUERY_BYTES)?;
+    let length = socket.read_u16().await.ok().map(usize::from).filter(|length| *length <= MAX_QUERY_BYTES)?;
     let mut query = vec![0; length];
     socket.read_exact(&mut query).await.ok()?;
     let response = zone::respond(&query, Transport::Tcp, directory).await?;

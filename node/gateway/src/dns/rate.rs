@@ -4,7 +4,6 @@
 //! namespace, such as E2B's commands.
 
 use std::collections::HashMap;
-use std::mem::replace;
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -12,9 +11,9 @@ use tokio::time::Instant;
 
 const PERIOD: Duration = Duration::from_secs(1);
 /// A tenth of a control node's default for `user_request_rate`.
-const PER_NAMESPACE: usize = 100;
+const MAX_PER_NAMESPACE: usize = 100;
 /// For all namespaces together. A query can name any namespace.
-const TOTAL: usize = 1_000;
+const MAX_TOTAL: usize = 1_000;
 
 /// A refused lookup. [`LookupRate`] logs one of them in each period.
 #[derive(Debug, thiserror::Error)]
@@ -36,13 +35,15 @@ struct Period {
 impl LookupRate {
     /// Counts a lookup, unless it would exceed a limit.
     pub(super) fn admit(&self, namespace: &str) -> Result<(), RateExceeded> {
-        let (now, mut period) = (Instant::now(), self.0.lock());
+        let now = Instant::now();
+        let mut period = self.0.lock();
         if period.ends.is_none_or(|ends| ends <= now) {
             *period = Period { ends: Some(now + PERIOD), ..Period::default() };
         }
         let count = period.by_namespace.get(namespace).copied().unwrap_or_default();
-        if count >= PER_NAMESPACE || period.total >= TOTAL {
-            if !replace(&mut period.has_warned, true) {
+        if count >= MAX_PER_NAMESPACE || period.total >= MAX_TOTAL {
+            if !period.has_warned {
+                period.has_warned = true;
                 tracing::warn!(namespace, "{RateExceeded}; further ones get SERVFAIL for up to a second");
             }
             return Err(RateExceeded);
@@ -61,10 +62,11 @@ mod tests {
     async fn lookups_are_limited_for_each_namespace_and_in_total() {
         let rate = LookupRate::default();
         for _ in 0..2 {
-            assert_eq!((0..2 * TOTAL).filter(|_| rate.admit("busy").is_ok()).count(), PER_NAMESPACE);
-            let others = (0..2 * TOTAL).filter(|index| rate.admit(&format!("other{index}")).is_ok()).count();
-            assert_eq!(others, TOTAL - PER_NAMESPACE);
-            assert!(rate.0.lock().by_namespace.len() <= TOTAL);
+            assert_eq!((0..2 * MAX_TOTAL).filter(|_| rate.admit("busy").is_ok()).count(), MAX_PER_NAMESPACE);
+            let others =
+                (0..2 * MAX_TOTAL).filter(|index| rate.admit(&format!("other{index}")).is_ok()).count();
+            assert_eq!(others, MAX_TOTAL - MAX_PER_NAMESPACE);
+            assert!(rate.0.lock().by_namespace.len() <= MAX_TOTAL);
             tokio::time::advance(PERIOD).await;
         }
     }

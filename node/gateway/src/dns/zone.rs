@@ -7,7 +7,7 @@ use hickory_proto::rr::rdata::{A, AAAA, NS, SOA, SRV};
 use hickory_proto::rr::{DNSClass, Name, RData, Record, RecordType};
 use hickory_proto::serialize::binary::BinDecodable;
 
-use super::directory::{Failure, Locate, Location};
+use super::directory::{Locate, Location, LookupError};
 use super::rate::RateExceeded;
 
 const ZONE: &str = "sandkeeper";
@@ -36,7 +36,9 @@ pub(super) async fn respond(bytes: &[u8], transport: Transport, directory: &impl
         return response.to_vec().ok();
     };
     if request.edns.is_some() {
-        response.edns.insert(Edns::new()).set_max_payload(UDP_BYTES);
+        let mut edns = Edns::new();
+        edns.set_max_payload(UDP_BYTES);
+        response.edns = Some(edns);
     }
     response.queries.extend(request.queries.first().cloned());
     response.metadata.response_code = match request.queries.as_slice() {
@@ -51,6 +53,7 @@ pub(super) async fn respond(bytes: &[u8], transport: Transport, directory: &impl
         _ => ResponseCode::FormErr,
     };
     let encoded = response.to_vec().ok()?;
+    // A truncated response makes the resolver ask again over TCP.
     if transport == Transport::Udp && encoded.len() > request.max_payload().min(UDP_BYTES).into() {
         return response.truncate().to_vec().ok();
     }
@@ -62,13 +65,17 @@ async fn answer(
     query: &Query,
     directory: &impl Locate,
     response: &mut Message,
-) -> Result<ResponseCode, Failure> {
+) -> Result<ResponseCode, LookupError> {
+    // From the right: the zone, the namespace, the sandbox, and then the service.
     let labels = query.name.iter().rev().map(|label| String::from_utf8_lossy(label).to_ascii_lowercase());
     let labels: Vec<_> = labels.collect();
     let labels: Vec<_> = labels.iter().map(String::as_str).collect();
     let is_served =
         query.query_class == DNSClass::IN && !matches!(query.query_type, RecordType::AXFR | RecordType::IXFR);
-    let (true, [ZONE, below @ ..]) = (is_served, labels.as_slice()) else { return Ok(ResponseCode::Refused) };
+    if !is_served {
+        return Ok(ResponseCode::Refused);
+    }
+    let [ZONE, below @ ..] = labels.as_slice() else { return Ok(ResponseCode::Refused) };
 
     let zone = query.name.trim_to(1);
     let sandbox = query.name.trim_to(3);
@@ -149,7 +156,7 @@ mod tests {
     struct Fixed;
 
     impl Locate for Fixed {
-        async fn locate(&self, namespace: &str, name: &str) -> Result<Option<Location>, Failure> {
+        async fn locate(&self, namespace: &str, name: &str) -> Result<Option<Location>, LookupError> {
             let addresses = ["192.0.2.1", "2001:db8::1"].map(|address| address.parse().unwrap()).into();
             Ok(match (namespace, name) {
                 ("team", "web") => Some(Location { addresses, ports: [(80, 20_000), (81, 20_001)].into() }),

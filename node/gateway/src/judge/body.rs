@@ -25,14 +25,15 @@ const FULL_RESULT_BYTES: usize = 32 << 20;
 
 /// Reads a new job. Its request id and namespace are left empty.
 pub(super) async fn read_job(config: &Config, request: Request) -> Result<v1::SubmitJobRequest, ApiError> {
-    let admission = Admission::of(request.extensions());
+    let admission = Admission::from_extensions(request.extensions());
     let limit = MAX_BODY_BYTES.max(config.body_bytes() / MEMORY_PER_BODY);
     let advice = r#"upload large data with POST /v1/blobs, and refer to it as {"blob": "sha256:..."}"#;
     let body = read_body_within(request, limit, advice).await?;
     if body.len() <= MAX_BODY_BYTES {
         return parse(body);
     }
-    blocking(move || {
+    convert_off_runtime(move || {
+        // The parsed job is a second copy of the data.
         admission.hold(body.len())?;
         parse(body)
     })
@@ -59,7 +60,7 @@ pub(super) async fn full_job(
     };
     admission.hold(blob.length.map_or(FULL_RESULT_BYTES, |length| length as usize))?;
     client.load_full_result(&mut job).await?;
-    let json = blocking(move || {
+    let json = convert_off_runtime(move || {
         // Escapes can make the JSON several times as large as the output.
         let job = Job::from(job);
         let mut size = ByteCount(0);
@@ -85,7 +86,8 @@ impl io::Write for ByteCount {
     }
 }
 
-async fn blocking<T: Send + 'static>(
+/// Runs a conversion on a blocking thread, and reports its panic as an internal error.
+async fn convert_off_runtime<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, ApiError> + Send + 'static,
 ) -> Result<T, ApiError> {
     try_blocking(work).await.map_err(internal)?

@@ -100,6 +100,7 @@ async fn reserve_job(
     admission: Admission,
     request: Request,
 ) -> Result<Response, ApiError> {
+    // A generated id goes into the error below, so that the caller can still repeat the request safely.
     let request_id = if key.is_empty() { Uuid::new_v4().to_string() } else { key.clone() };
     let namespace = query.namespace.unwrap_or_else(|| caller.namespace().to_owned());
     let mut request = body::read_job(gateway.config(), request).await?;
@@ -117,6 +118,7 @@ async fn reserve_job(
         );
         ApiError { message, final_attempt: key.is_empty(), ..error.into() }
     })?;
+    // The body is sent and freed, and the wait may take minutes.
     admission.release_memory();
     let mut job = submitted.job.unwrap_or_default();
     let client = caller.lasting_client(&gateway);

@@ -131,6 +131,7 @@ impl JobRequest {
                 .any(|options| !options.egress_deny.is_empty() || !options.egress_headers.is_empty());
         let network = match self.network {
             None if image.is_empty() => v1::NetworkMode::Unspecified,
+            // Egress rules show that the job is meant to have a network.
             None if has_rules => v1::NetworkMode::Bridge,
             None | Some(JobNetwork::None) => v1::NetworkMode::None,
             Some(JobNetwork::Bridge) => v1::NetworkMode::Bridge,

@@ -62,6 +62,7 @@ impl From<v1::Job> for Job {
             v1::JobStatus::Failed | v1::JobStatus::Unspecified => JobStatus::Failed,
         };
         let result = job.result.unwrap_or_default();
+        // The job shows its own output in the same form as that of a case.
         let run = v1::CaseResult {
             exit_code: result.exit_code,
             signal: result.signal,
@@ -93,9 +94,9 @@ impl From<v1::Job> for Job {
                     summary: group.summary.unwrap_or_default().into(),
                 })
                 .collect(),
-            create_time: Time::of(job.create_time),
-            finish_time: Time::of(job.finish_time),
-            expire_time: Time::of(job.expire_time),
+            create_time: Time::from_nanos(job.create_time),
+            finish_time: Time::from_nanos(job.finish_time),
+            expire_time: Time::from_nanos(job.expire_time),
         }
     }
 }

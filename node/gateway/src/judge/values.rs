@@ -11,6 +11,7 @@ use serde::de::{MapAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize};
 
 use crate::error::ApiError;
+use crate::transfer::is_blob_digest;
 
 /// A smaller memory limit is most likely a number without its unit.
 const MIN_MEMORY_BYTES: u64 = 1 << 20;
@@ -126,8 +127,7 @@ fn decode(field: &str, mut encoded: String) -> Result<Vec<u8>, ApiError> {
 }
 
 fn whole_blob(field: &str, digest: String) -> Result<v1::BlobRange, ApiError> {
-    let digits = digest.strip_prefix("sha256:").unwrap_or_default();
-    if digits.len() != 64 || !digits.bytes().all(|digit| matches!(digit, b'0'..=b'9' | b'a'..=b'f')) {
+    if !is_blob_digest(&digest) {
         let rule = "must be `sha256:` and 64 hexadecimal digits, as POST /v1/blobs returns it";
         return Err(ApiError::invalid(&format!("{field}.blob"), rule));
     }

@@ -14,7 +14,7 @@ const MAX_WAIT: Duration = Duration::from_secs(5 * 60);
 /// The longest wait in one call, so that a control node that hangs delays a result by no more than this.
 const CALL_DEADLINE: Duration = Duration::from_secs(10);
 /// The pause between two calls.
-const PAUSE: Duration = Duration::from_millis(100);
+const POLL_PAUSE: Duration = Duration::from_millis(100);
 
 /// Returns the job once it has finished. If the wait ends for another reason, returns the job as it was last seen, so that
 /// the caller learns its id. Fails only if the job no longer exists.
@@ -24,7 +24,7 @@ pub(crate) async fn until_finished(
     mut job: v1::Job,
 ) -> Result<v1::Job, ApiError> {
     let client = client.with_deadline(CALL_DEADLINE);
-    let waiting = async {
+    let polling = async {
         while is_unfinished(&job) {
             match client
                 .get_job(v1::GetJobRequest { job_id: job.job_id.clone(), wait: true, read: None })
@@ -35,21 +35,22 @@ pub(crate) async fn until_finished(
                     Some(Code::NotFound) => {
                         let message =
                             format!("job {} was deleted while this request waited for it", job.job_id);
-                        return Some(ApiError { message, ..ApiError::from(error).without_retry() });
+                        return Err(ApiError { message, ..ApiError::from(error).without_retry() });
                     }
+                    // The token has ended, so no later call can succeed.
                     Some(Code::Unauthenticated | Code::PermissionDenied) => break,
                     _ => tracing::debug!(%error, job_id = job.job_id, "cannot wait for a job; retrying"),
                 },
             }
             if is_unfinished(&job) {
-                sleep(PAUSE).await;
+                sleep(POLL_PAUSE).await;
             }
         }
-        None
+        Ok(())
     };
-    let waited = gateway.stopping().run_until_cancelled(timeout(MAX_WAIT, waiting)).await;
+    let waited = gateway.stopping().run_until_cancelled(timeout(MAX_WAIT, polling)).await;
     match waited {
-        Some(Ok(Some(deleted))) => Err(deleted),
+        Some(Ok(Err(deleted))) => Err(deleted),
         _ => Ok(job),
     }
 }

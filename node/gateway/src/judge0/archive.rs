@@ -65,7 +65,9 @@ pub(super) fn unpack(zip: &[u8], scratch: &Scratch) -> Result<Files, Error> {
         }
         scratch.grow_to(index_bytes + extracted as usize)?;
         let mut content = Vec::with_capacity(size as usize + 1);
-        if entry.take(size + 1).read_to_end(&mut content).map_err(unreadable)? as u64 != size {
+        // One more byte shows an entry that is larger than it claims.
+        let actual_size = entry.take(size + 1).read_to_end(&mut content).map_err(unreadable)?;
+        if actual_size as u64 != size {
             return Err(unreadable(format_args!("{path:?} does not have its declared size")));
         }
         let file = v1::JobFile { path, content: content.into(), executable: mode & 0o111 != 0, blob: None };
@@ -117,7 +119,7 @@ mod tests {
             }
             zip.finish().unwrap().into_inner()
         });
-        let scratch = Scratch::new(Admission::of(&axum::http::Extensions::new()));
+        let scratch = Scratch::new(Admission::from_extensions(&axum::http::Extensions::new()));
         test_fuzz::fuzz!("zip archives", samples, |bytes: &[u8]| {
             let Some(files) = unpack(bytes, &scratch).ok().filter(|files| check_tree(files).is_ok()) else {
                 return false;

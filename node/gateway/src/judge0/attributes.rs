@@ -89,15 +89,18 @@ impl Attributes {
     }
 
     /// `None`: it is blank or invalid.
-    pub(super) fn parse<T>(
+    pub(super) fn parse<T, E: ToString>(
         &mut self,
         name: &'static str,
-        parse: impl FnOnce(&str) -> Result<T, String>,
+        parse: impl FnOnce(&str) -> Result<T, E>,
     ) -> Option<T> {
         let text = self.take(name).filter(|text| !text.trim().is_empty())?;
-        let parsed = parse(text.trim()).map_err(|problem| self.reject(name, problem)).ok();
+        let parsed = parse(text.trim());
+        if let Err(problem) = &parsed {
+            self.reject(name, problem.to_string());
+        }
         self.echo(name, text);
-        parsed
+        parsed.ok()
     }
 
     pub(super) fn data(&mut self, name: &'static str, is_base64: bool) -> Option<Bytes> {
@@ -107,7 +110,10 @@ impl Attributes {
         }
         text.retain(|character| !character.is_ascii_whitespace());
         let decoded = STANDARD_NO_PAD.decode(text.trim_end_matches('=')).map(Bytes::from);
-        decoded.map_err(|error| self.reject(name, format!("is not base64: {error}"))).ok()
+        if let Err(error) = &decoded {
+            self.reject(name, format!("is not base64: {error}"));
+        }
+        decoded.ok()
     }
 
     fn number(&mut self, Limit { name, min, default, max }: Limit) -> f64 {

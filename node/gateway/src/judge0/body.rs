@@ -20,7 +20,7 @@ type Fields = Vec<(String, String)>;
 
 /// Returns the attributes, and gives `call` the parameters among them. The query takes precedence.
 pub(super) async fn read(call: &mut Call, request: Request) -> Result<Map<String, Value>, Error> {
-    let admission = Admission::of(request.extensions());
+    let admission = Admission::from_extensions(request.extensions());
     let content_type = header(request.headers(), "content-type").unwrap_or_default().to_owned();
     let query = nest(split_form(request.uri().query().unwrap_or_default().as_bytes()))?;
     let advice = "split the batch, or send large tests as blobs to /sandbox/reserve";
@@ -68,8 +68,8 @@ async fn split_multipart(content_type: &str, bytes: Vec<u8>) -> Result<Fields, E
     let mut fields = Fields::new();
     while let Some(field) = form.next_field().await.map_err(invalid)? {
         let name = field.name().unwrap_or_default().to_owned();
-        fields
-            .push((name, String::from_utf8(field.bytes().await.map_err(invalid)?.into()).map_err(invalid)?));
+        let content = field.bytes().await.map_err(invalid)?;
+        fields.push((name, String::from_utf8(content.into()).map_err(invalid)?));
         check_count(fields.len())?;
     }
     Ok(fields)
@@ -85,7 +85,9 @@ fn nest(fields: Fields) -> Result<Map<String, Value>, Error> {
         let nested =
             key.strip_prefix("submissions[").and_then(|rest| rest.strip_suffix(']')?.split_once("]["));
         match (nested, batch.last_mut()) {
-            (None, _) => given.extend([(key, value.into())]),
+            (None, _) => {
+                given.insert(key, value.into());
+            }
             (Some((index, name)), Some((last, open))) if index == last && !open.contains_key(name) => {
                 open.insert(name.to_owned(), value.into());
             }

@@ -11,17 +11,17 @@ use super::edition::Edition;
 use super::error::Error;
 use super::scratch::Scratch;
 use super::view::View;
-use crate::admission::{Admission, claim_of};
+use crate::admission::Admission;
 use crate::config::Judge0Config;
 use crate::error::ApiError;
 use crate::gateway::Gateway;
 use crate::request::auth::{Caller, header, presented_token};
 
-const TOKEN: &str = "X-Auth-Token";
+const TOKEN_HEADER: &str = "X-Auth-Token";
 /// Applications for hosted Judge0 send their token in this.
-const HOSTED_TOKEN: &str = "X-RapidAPI-Key";
+const HOSTED_TOKEN_HEADER: &str = "X-RapidAPI-Key";
 /// The parameters that a body may have too.
-const OF_BODY: [&str; 3] = ["wait", "base64_encoded", "fields"];
+const BODY_PARAMETERS: [&str; 3] = ["wait", "base64_encoded", "fields"];
 
 /// A request with a valid token.
 #[derive(Clone)]
@@ -42,7 +42,7 @@ impl Call {
 
     /// Adds the parameters in a body. As in Judge0, only strings count, so JSON's `true` sets no flag.
     pub(super) fn take_parameters(&mut self, body: &mut Map<String, Value>) {
-        for name in OF_BODY {
+        for name in BODY_PARAMETERS {
             if let Some(Value::String(text)) = body.remove(name) {
                 self.others.insert(name, text);
             }
@@ -78,18 +78,18 @@ impl FromRequestParts<Gateway> for Call {
     async fn from_request_parts(parts: &mut Parts, gateway: &Gateway) -> Result<Self, Error> {
         let uri = parts.uri.clone();
         let headers = &parts.headers;
-        let in_query = parameter(&uri, TOKEN);
-        let token = header(headers, TOKEN).or(in_query.as_deref()).or_else(|| presented_token(headers));
-        let token = token.filter(|token| !token.is_empty()).or_else(|| header(headers, HOSTED_TOKEN));
+        let in_query = parameter(&uri, TOKEN_HEADER);
+        let token =
+            header(headers, TOKEN_HEADER).or(in_query.as_deref()).or_else(|| presented_token(headers));
+        let token = token.filter(|token| !token.is_empty()).or_else(|| header(headers, HOSTED_TOKEN_HEADER));
         let token = token.filter(|token| !token.is_empty()).ok_or_else(|| {
             ApiError::unauthenticated(format!(
-                "the request has no token; send a Sandkeeper token in `{TOKEN}`"
+                "the request has no token; send a Sandkeeper token in `{TOKEN_HEADER}`"
             ))
         })?;
-        let caller = Caller::with_token(gateway, token).await?;
-        let admission = Admission::of(&parts.extensions);
-        admission.admit(claim_of(&caller.identity))?;
-        let edition = Edition::of(uri.path());
+        let admission = Admission::from_extensions(&parts.extensions);
+        let caller = Caller::admit(gateway, token, &admission).await?;
+        let edition = Edition::from_path(uri.path());
         let scratch = Scratch::new(admission);
         let others = header(headers, "tokens").map(|text| ("tokens", text.to_owned())).into_iter().collect();
         Ok(Self { gateway: gateway.clone(), caller, edition, scratch, uri, others })

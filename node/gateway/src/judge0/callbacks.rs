@@ -43,21 +43,28 @@ const MAX_WAIT_HOURS: u64 = 3;
 /// The longest wait for the job in one call.
 const CALL_DEADLINE: Duration = Duration::from_secs(20);
 /// The pause after the first try. It grows with each.
-const PAUSE: Duration = Duration::from_secs(1);
+const RETRY_PAUSE: Duration = Duration::from_secs(1);
 /// How long callbacks go on at shutdown. The server waits a little longer.
 const SHUTDOWN_GRACE: Duration = Duration::from_secs(9);
 /// How often a gateway looks for due callbacks, and the pause between two pages of them.
 const SEARCH_INTERVAL: Duration = Duration::from_secs(1);
 const PAGE_PAUSE: Duration = Duration::from_millis(100);
 
-pub(super) fn check_url(text: &str, allowed: &[CallbackHost]) -> Result<Url, String> {
+/// Why a `callback_url` is rejected. The text continues that name.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum CallbackUrlError {
+    #[error("must be an HTTP or HTTPS URL of at most {MAX_URL_BYTES} bytes")]
+    Invalid,
+    #[error("is not allowed; add its host and port to `judge0_callback_hosts` on the gateway")]
+    NotAllowed,
+}
+
+pub(super) fn check_url(text: &str, allowed: &[CallbackHost]) -> Result<Url, CallbackUrlError> {
     let url = (text.len() <= MAX_URL_BYTES).then(|| Url::parse(text).ok()).flatten();
     match url.filter(|url| matches!(url.scheme(), "http" | "https")) {
         Some(url) if allowed.iter().any(|host| host.allows(&url)) => Ok(url),
-        Some(_) => {
-            Err("is not allowed; add its host and port to `judge0_callback_hosts` on the gateway".to_owned())
-        }
-        None => Err(format!("must be an HTTP or HTTPS URL of at most {MAX_URL_BYTES} bytes")),
+        Some(_) => Err(CallbackUrlError::NotAllowed),
+        None => Err(CallbackUrlError::Invalid),
     }
 }
 
@@ -159,7 +166,8 @@ pub(super) struct Callback {
 impl Callback {
     /// `is_stored`: the cluster has the callback too.
     pub(super) fn spawn(self, job_id: String, is_stored: bool) {
-        if !self.shared.jobs.lock().insert(job_id.clone()) {
+        let is_new = self.shared.jobs.lock().insert(job_id.clone());
+        if !is_new {
             return;
         }
         self.shared.gateway.clone().tasks().spawn(async move {
@@ -190,14 +198,17 @@ impl Callback {
                 _ => sleep(POLL_INTERVAL).await,
             }
         };
-        let own = self.shared.gateway.own_client();
+        let own_client = self.shared.gateway.own_client();
         let holder = Uuid::new_v4().as_u64_pair().1;
         let postponed = |error: ClientError| format!("{error}; a gateway will try again");
         let mut delivered = Ok(());
         for tried in 0..TRIES {
-            sleep(tried * PAUSE).await;
-            if is_stored && !own.claim_job_callback(job_id, holder).await.map_err(postponed)?.claimed {
-                return Ok(());
+            sleep(tried * RETRY_PAUSE).await;
+            if is_stored {
+                let claim = own_client.claim_job_callback(job_id, holder).await.map_err(postponed)?;
+                if !claim.claimed {
+                    return Ok(());
+                }
             }
             delivered = self.shared.put(self.url.clone(), body.clone()).await;
             if delivered.is_ok() {
@@ -205,7 +216,7 @@ impl Callback {
             }
         }
         if is_stored {
-            own.finish_job_callback(job_id).await.map_err(postponed)?;
+            own_client.finish_job_callback(job_id).await.map_err(postponed)?;
         }
         delivered
     }
@@ -217,7 +228,7 @@ impl Callback {
         let found = client
             .get_job(v1::GetJobRequest { job_id: job_id.to_owned(), wait: long_poll.is_ok(), read: None })
             .await?;
-        let Some(job) = found.job.filter(|job| Status::of(job).is_finished()) else { return Ok(None) };
+        let Some(job) = found.job.filter(|job| Status::from_job(job).is_finished()) else { return Ok(None) };
         let scratch = Scratch::new(Admission::new(self.shared.gateway.capacity().clone()));
         scratch.admission.admit(self.share.clone())?;
         let json = View::new(None, true)?.render(&client, &scratch, job).await?;

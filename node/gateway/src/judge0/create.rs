@@ -99,13 +99,15 @@ async fn submit(
 ) -> Result<v1::Job, Error> {
     let owned = call.clone();
     let ceilings = call.gateway.ceilings(call.caller.namespace()).await;
-    let (mut request, url) = try_blocking(move || job::translate(&owned, given, ceilings)).await??;
-    let callback = url.map(|url| callbacks.reserve(call, url)).transpose()?;
+    let job::Translated { mut request, callback_url } =
+        try_blocking(move || job::translate(&owned, given, ceilings)).await??;
+    let callback = callback_url.map(|url| callbacks.reserve(call, url)).transpose()?;
     // A key may already have the greatest length of a request id.
     request.request_id = format!("judge0-{index}-{}", STANDARD.encode(digest(&SHA256, key.as_bytes())));
     let client = &call.caller.client;
     if callback.is_some() {
         match client.require_version(versions::CALLBACKS, "a stored callback").await {
+            // The cluster is too old to store a callback, so only this gateway knows of it.
             Err(error) if error.code() == Some(Code::FailedPrecondition) => request.callback_url.clear(),
             checked => checked?,
         }

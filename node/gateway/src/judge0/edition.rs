@@ -36,7 +36,7 @@ impl<'a> Program<'a> {
 impl Edition {
     pub(super) const ALL: [Self; 2] = [Self::Ce, Self::ExtraCe];
 
-    pub(super) fn of(path: &str) -> Self {
+    pub(super) fn from_path(path: &str) -> Self {
         if path.starts_with(Self::ExtraCe.prefix()) { Self::ExtraCe } else { Self::Ce }
     }
 
@@ -62,7 +62,9 @@ impl Edition {
             }),
         );
         for (extra, ce) in EXTRA_IDS {
-            if let (Self::ExtraCe, Some(&program)) = (self, programs.get(&ce)) {
+            if self == Self::ExtraCe
+                && let Some(&program) = programs.get(&ce)
+            {
                 programs.entry(extra).or_insert(program);
             }
         }

@@ -57,6 +57,7 @@ pub(super) async fn about(call: Call) -> Json<Value> {
     )
 }
 
+/// The settings that Judge0 reports. Those without an equivalent here have fixed values.
 pub(super) async fn config(call: Call) -> Json<Value> {
     let mut info = json!({
         "allow_enable_network": call.config().allow_network,

@@ -21,12 +21,19 @@ const JOIN_STREAMS: [&str; 4] = ["/bin/sh", "-c", r#"exec "$@" 2>&1"#, "sh"];
 /// Precedes a submission's own compile script. Its exit code 127 would otherwise mean that the image lacks a compiler.
 const OWN_COMPILER: [&str; 4] = ["bash", "-c", r#""$@" || exit 1"#, "bash"];
 
-/// Returns the job, without a request id, and the callback. This may take long, so it must run on a blocking thread.
+/// A new submission in the cluster's terms.
+pub(super) struct Translated {
+    /// It has no request id yet.
+    pub request: v1::SubmitJobRequest,
+    pub callback_url: Option<Url>,
+}
+
+/// Checks and translates the attributes. This may take long, so it must run on a blocking thread.
 pub(super) fn translate(
     call: &Call,
     given: Map<String, Value>,
     ceilings: Ceilings,
-) -> Result<(v1::SubmitJobRequest, Option<Url>), Error> {
+) -> Result<Translated, Error> {
     let config = call.config();
     let mut attributes = Attributes::new(given);
     let program = read_program(call, &mut attributes);
@@ -52,7 +59,8 @@ pub(super) fn translate(
     }
     let check =
         |text: &str| callbacks::check_url(text, &config.callback_hosts).map(|url| (text.to_owned(), url));
-    let (callback_url, callback) = attributes.parse("callback_url", check).unzip();
+    let (callback_text, callback_url) = attributes.parse("callback_url", check).unzip();
+    // This reports all invalid attributes at once, before the archive is unpacked.
     attachment.settings = attributes.finish()?;
 
     let files = attachment.additional_files.as_ref().map(|zip| archive::unpack(zip, &call.scratch));
@@ -63,6 +71,7 @@ pub(super) fn translate(
         files.insert(path.clone(), v1::JobFile { path, content, ..v1::JobFile::default() });
         (language.compile_command(&options), language.run_command(memory, &arguments))
     } else {
+        // A multi-file program brings its own scripts.
         let run = script(&files, "run", arguments);
         let run =
             run.ok_or_else(|| archive::invalid("must have a Bash script named `run` at its top level"))?;
@@ -90,10 +99,10 @@ pub(super) fn translate(
         task: Some(task),
         retention: config.retention.and_then(|time| time.try_into().ok()),
         tag: TAG.to_owned(),
-        callback_url: callback_url.unwrap_or_default(),
+        callback_url: callback_text.unwrap_or_default(),
         attachment: Some(inline(attachment.encode_to_vec().into())),
     };
-    Ok((request, callback))
+    Ok(Translated { request, callback_url })
 }
 
 fn read_program<'a>(call: &'a Call, attributes: &mut Attributes) -> Option<Program<'a>> {

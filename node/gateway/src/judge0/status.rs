@@ -44,17 +44,17 @@ pub(super) enum Status {
 }
 
 impl Status {
-    pub(super) fn of(job: &v1::Job) -> Self {
+    pub(super) fn from_job(job: &v1::Job) -> Self {
         match job.status() {
             JobStatus::Waiting => Self::InQueue,
             JobStatus::Running => Self::Processing,
             JobStatus::CompileError => Self::CompilationError,
             JobStatus::Failed => Self::InternalError,
-            _ => deciding_run(job).map_or(Self::InternalError, Self::of_run),
+            _ => deciding_run(job).map_or(Self::InternalError, Self::from_run),
         }
     }
 
-    fn of_run(run: &v1::CaseResult) -> Self {
+    fn from_run(run: &v1::CaseResult) -> Self {
         match (run.status(), run.signal) {
             (CaseStatus::Accepted, _) => Self::Accepted,
             (CaseStatus::WrongAnswer, _) => Self::WrongAnswer,
@@ -104,7 +104,7 @@ pub(super) fn deciding_run(job: &v1::Job) -> Option<&v1::CaseResult> {
 /// Explains the status. It never quotes the expected output, because sites show it to contestants.
 pub(super) fn message(job: &v1::Job) -> Option<String> {
     let result = job.result.as_ref()?;
-    let run = match Status::of(job) {
+    let run = match Status::from_job(job) {
         Status::InternalError => {
             return Some(if result.error.is_empty() { &job.reason } else { &result.error }.clone());
         }

@@ -68,7 +68,7 @@ pub(super) async fn authorize(call: Call) -> Result<(), Error> {
 pub(super) async fn delete(call: Call, Path(token): Path<String>) -> Result<Response, Error> {
     let view = View::new(call.parameter("fields").as_deref(), true)?;
     let job = find(&call, &token).await?.ok_or_else(not_found)?;
-    let status = Status::of(&job);
+    let status = Status::from_job(&job);
     if !status.is_finished() {
         let status = format!("{} ({})", status.id(), status.description());
         return Err(Error::bad_request(format!(
@@ -97,12 +97,8 @@ async fn list_jobs(call: &Call, offset: u64, limit: u32) -> Result<v1::ListJobsR
 }
 
 async fn find(call: &Call, token: &str) -> Result<Option<v1::Job>, Error> {
-    match call
-        .caller
-        .client
-        .get_job(v1::GetJobRequest { job_id: token.to_owned(), wait: false, read: None })
-        .await
-    {
+    let request = v1::GetJobRequest { job_id: token.to_owned(), wait: false, read: None };
+    match call.caller.client.get_job(request).await {
         Err(error) if matches!(error.code(), Some(Code::NotFound | Code::InvalidArgument)) => Ok(None),
         found => Ok(found?.job.filter(|job| job.tag == TAG)),
     }

@@ -106,7 +106,7 @@ impl View {
     }
 
     fn select(&self, job: &v1::Job, attachment: &Attachment) -> Result<Map<String, Value>, Error> {
-        let status = Status::of(job);
+        let status = Status::from_job(job);
         let run = status::deciding_run(job);
         let compile = job.result.as_ref().and_then(|result| result.compile.as_deref());
         let mut settings: Map<String, Value> = serde_json::from_str(&attachment.settings).unwrap_or_default();
@@ -137,6 +137,7 @@ impl View {
                 "additional_files" => {
                     attachment.additional_files.as_ref().map(|zip| STANDARD.encode(zip)).into()
                 }
+                // The other attributes are those of the request.
                 _ => settings.remove(field).unwrap_or_default(),
             };
             submission.insert(field.to_owned(), value);

@@ -34,8 +34,26 @@ pub struct Language {
     run: Vec<String>,
 }
 
+/// Why a table is not a valid language.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum LanguageError {
+    #[error("source_file must be a relative path, such as main.rb")]
+    SourceFile,
+    #[error("run and compile must begin with a program")]
+    NoProgram,
+    #[error("check must begin with a program, and excludes compile")]
+    Check,
+    #[error("invalid placeholder in {0:?}; compile takes only {OPTIONS}, as a whole word")]
+    CompilePlaceholder(String),
+    #[error(
+        "invalid placeholder in {0:?}; run takes {{memory_bytes}}, {{memory_kib}} and {{memory_mib}}, with \
+         an optional factor and deduction as in {{memory_mib*0.5-32}}"
+    )]
+    RunPlaceholder(String),
+}
+
 impl Language {
-    /// The same language for a program with these sources in place of `source_file`. The main file comes first.
+    /// This language for a program with these sources in place of `source_file`. The main file comes first.
     pub fn with_sources(&self, sources: &[String]) -> Self {
         let replace = |words: &Vec<String>, takes_all: bool| {
             let files = if takes_all { sources } else { &sources[..sources.len().min(1)] };
@@ -73,7 +91,7 @@ impl Language {
     }
 
     /// Completes and validates a parsed table.
-    pub(super) fn named(mut self, name: &str) -> Result<Self, String> {
+    pub(super) fn validate(mut self, name: &str) -> Result<Self, LanguageError> {
         name.clone_into(&mut self.name);
         if self.description.is_empty() {
             name.clone_into(&mut self.description);
@@ -82,26 +100,21 @@ impl Language {
             *extension = extension.trim_start_matches('.').to_owned();
         }
         if self.source_file.split('/').any(|part| ["", ".", ".."].contains(&part)) {
-            return Err("source_file must be a relative path, such as main.rb".to_owned());
+            return Err(LanguageError::SourceFile);
         }
         if self.compile.iter().chain([&self.run]).any(|words| words.first().is_none_or(String::is_empty)) {
-            return Err("run and compile must begin with a program".to_owned());
+            return Err(LanguageError::NoProgram);
         }
         if self.check.as_ref().is_some_and(|words| words.is_empty() || self.compile.is_some()) {
-            return Err("check must begin with a program, and excludes compile".to_owned());
+            return Err(LanguageError::Check);
         }
         let is_misplaced =
             |word: &&String| word.contains(MEMORY) || (word.contains(OPTIONS) && *word != OPTIONS);
         if let Some(word) = self.compile.iter().flatten().find(is_misplaced) {
-            return Err(format!(
-                "invalid placeholder in {word:?}; compile takes only {OPTIONS}, as a whole word"
-            ));
+            return Err(LanguageError::CompilePlaceholder(word.clone()));
         }
         if let Some(word) = self.run.iter().find(|word| word.contains(OPTIONS) || expand(word, 0).is_none()) {
-            return Err(format!(
-                "invalid placeholder in {word:?}; run takes {{memory_bytes}}, {{memory_kib}} and {{memory_mib}}, with \
-                 an optional factor and deduction as in {{memory_mib*0.5-32}}"
-            ));
+            return Err(LanguageError::RunPlaceholder(word.clone()));
         }
         Ok(self)
     }
@@ -128,6 +141,7 @@ fn expand(word: &str, memory_bytes: u64) -> Option<String> {
             _ => return None,
         };
         let product: f64 = memory_bytes as f64 / unit * positive(factor)?;
+        // A deduction takes at most half, so that a small limit stays positive.
         text.push_str(&(product - less).max(product / 2.0).ceil().to_string());
         text.push_str(rest);
     }

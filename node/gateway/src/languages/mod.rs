@@ -66,7 +66,7 @@ impl Languages {
         let mut languages = BTreeMap::new();
         let mut owners = BTreeMap::new();
         for (name, table) in tables {
-            let language = table.named(&name).map_err(|error| format!("[{name}]: {error}"))?;
+            let language = table.validate(&name).map_err(|error| format!("[{name}]: {error}"))?;
             let ids = language.judge0_ids.iter().map(|id| format!("id {id}"));
             for key in ids.chain(language.extensions.iter().map(|extension| format!("extension {extension}")))
             {

@@ -1,5 +1,6 @@
 //! Decides who may open a preview.
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -7,10 +8,10 @@ use std::time::Duration;
 use axum::http::StatusCode;
 use sandkeeper_client::{Client, Reason, v1};
 use sandkeeper_transport::shares::Claim;
+use sandkeeper_vocabulary::previews::{EXPOSING_LABELS, PreviewOptions};
 use url::Origin;
 
 use super::credentials::{CLUSTER_TOKEN_PREFIXES, Credentials, LINK_PARAMETER, TOKEN_HEADER};
-use super::local_host::PREVIEW_HOST_LABEL;
 use super::sharing;
 use crate::admission::claim_of;
 use crate::cache::Cache;
@@ -21,10 +22,6 @@ use crate::request::host::{Addressed, INTERPRETER_PORT};
 use crate::telemetry::audit;
 use crate::tokens::signing::{Issuer, Purpose};
 
-/// The label that lists a sandbox's public ports, such as `3000,8080`.
-const PUBLIC_PORTS_LABEL: &str = "sandkeeper/public-ports";
-/// With this label, all ports but the code interpreter's are public, at the gateways that allow that.
-pub(crate) const PUBLIC_TRAFFIC_LABEL: &str = "sandkeeper/public-traffic";
 /// How long a port may stay public for new requests after it was closed.
 const CACHED_FOR: Duration = Duration::from_secs(1);
 /// How often an open connection's authorization is rechecked.
@@ -60,7 +57,7 @@ impl Key {
 pub(super) struct Permit {
     pub key: Key,
     pub namespace: String,
-    /// The value of [`PREVIEW_HOST_LABEL`].
+    /// The host to present to the sandbox. It is not checked yet.
     pub host: Option<String>,
     /// Whose share of the gateway the request uses.
     pub claim: Claim,
@@ -93,16 +90,16 @@ struct Destination {
     host: Option<String>,
 }
 
-impl Destination {
-    fn of(sandbox: &v1::Sandbox) -> Self {
-        Self { namespace: sandbox.namespace.clone(), host: sandbox.labels.get(PREVIEW_HOST_LABEL).cloned() }
+impl From<&v1::Sandbox> for Destination {
+    fn from(sandbox: &v1::Sandbox) -> Self {
+        Self { namespace: sandbox.namespace.clone(), host: PreviewOptions::from_labels(&sandbox.labels).host }
     }
 }
 
 /// The state that decides access to a sandbox.
 struct Exposure {
     destination: Destination,
-    public_ports: Vec<u16>,
+    public_ports: BTreeSet<u16>,
     has_public_traffic: bool,
     origins: Vec<Origin>,
 }
@@ -119,7 +116,7 @@ pub(super) struct Gatekeeper {
     gateway: Gateway,
     /// By sandbox id. `None`: there is no such sandbox.
     exposures: Cache<Option<Arc<Exposure>>, ApiError>,
-    /// A sandbox that a cluster token may enter, by both.
+    /// The sandboxes that cluster tokens may enter, by sandbox id and token.
     entered: Cache<Destination, ApiError>,
     /// The time of the cluster's restore, while that is not confirmed.
     restore: Cache<Option<i64>, ApiError>,
@@ -205,11 +202,11 @@ impl Gatekeeper {
     /// Checks the part of a proof that can change.
     async fn check(self: &Arc<Self>, key: Key) -> Result<Permit, ApiError> {
         let id = key.sandbox_id.as_str();
-        let mut claim = None;
+        let mut callers_claim = None;
         let (Destination { namespace, host }, client) = if let Proof::ClusterToken(token) = &key.proof {
             let caller = Caller::with_token(&self.gateway, token).await?;
-            claim = Some(claim_of(&caller.identity));
-            let enter = async { Ok(Destination::of(&caller.enter(id).await?)) };
+            callers_claim = Some(claim_of(&caller.identity));
+            let enter = async { Ok(Destination::from(&caller.enter(id).await?)) };
             (self.entered.get_or(&format!("{id} {token}"), enter).await?, caller.client)
         } else {
             let exposure = self.exposure(id).await?;
@@ -223,7 +220,7 @@ impl Gatekeeper {
             let client = self.gateway.acting_for(&exposure.destination.namespace, &actor, issuer)?;
             (exposure.destination.clone(), client)
         };
-        let claim = claim.unwrap_or_else(|| Claim::namespace(&namespace));
+        let claim = callers_claim.unwrap_or_else(|| Claim::namespace(&namespace));
         Ok(Permit { key, namespace, host, claim, client, gatekeeper: Arc::clone(self) })
     }
 
@@ -244,36 +241,31 @@ impl Gatekeeper {
 
     async fn exposure(&self, sandbox_id: &str) -> Result<Option<Arc<Exposure>>, ApiError> {
         let read = async {
-            let mut sandbox = match self.gateway.look_up(sandbox_id).await {
+            let sandbox = match self.gateway.look_up(sandbox_id).await {
                 Err(error) if matches!(error.status, StatusCode::NOT_FOUND | StatusCode::BAD_REQUEST) => {
                     return Ok(None);
                 }
                 found => found?,
             };
-            let destination = Destination::of(&sandbox);
-            let is_open = [PUBLIC_PORTS_LABEL, PUBLIC_TRAFFIC_LABEL, sharing::LABEL]
-                .iter()
-                .any(|label| sandbox.labels.contains_key(*label));
-            if is_open && self.is_held_back(sandbox.create_timestamp).await? {
-                sandbox.labels.clear();
-            }
-            let listed = sandbox.labels.get(PUBLIC_PORTS_LABEL).map_or("", String::as_str);
-            let public_ports = listed.split(',').filter_map(|port| port.trim().parse().ok()).collect();
-            let origins = sharing::origins(sandbox.labels.get(sharing::LABEL).map_or("", String::as_str));
-            let has_public_traffic = has_public_traffic(&self.gateway, &sandbox).await;
-            Ok(Some(Arc::new(Exposure { destination, public_ports, has_public_traffic, origins })))
+            let destination = Destination::from(&sandbox);
+            let is_exposed = EXPOSING_LABELS.iter().any(|label| sandbox.labels.contains_key(*label));
+            let options = if is_exposed && self.is_held_back(sandbox.create_timestamp).await? {
+                PreviewOptions::default()
+            } else {
+                PreviewOptions::from_labels(&sandbox.labels)
+            };
+            // Any user can ask for public traffic, so the gateway or the quota must allow it too.
+            let has_public_traffic =
+                options.public_traffic && allows_public_traffic(&self.gateway, &sandbox.namespace).await;
+            Ok(Some(Arc::new(Exposure {
+                destination,
+                public_ports: options.public_ports,
+                has_public_traffic,
+                origins: sharing::parse_origins(&options.origins),
+            })))
         };
         self.exposures.get_or(sandbox_id, read).await
     }
-}
-
-/// Whether all ports of a sandbox are public. Any user can set the label, so the gateway or the quota must allow it.
-async fn has_public_traffic(gateway: &Gateway, sandbox: &v1::Sandbox) -> bool {
-    asks_for_public_traffic(sandbox) && allows_public_traffic(gateway, &sandbox.namespace).await
-}
-
-pub(crate) fn asks_for_public_traffic(sandbox: &v1::Sandbox) -> bool {
-    sandbox.labels.get(PUBLIC_TRAFFIC_LABEL).is_some_and(|value| value == "true")
 }
 
 /// Whether an operator has allowed public traffic, for the gateway or for the namespace.

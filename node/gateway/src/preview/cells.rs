@@ -95,11 +95,12 @@ impl Cell {
                 self.record.fail("the cell has raised an error");
             }
             let text = String::from_utf8_lossy(&line);
-            return self.record.print(if line.len() < MAX_JSON_BYTES {
+            self.record.print(if line.len() < MAX_JSON_BYTES {
                 &text
             } else {
                 "[a large output is omitted]\n"
             });
+            return;
         };
         match (r#type.as_str(), text) {
             ("stdout" | "stderr", Some(text)) => self.record.print(&text),

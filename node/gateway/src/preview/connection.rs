@@ -36,7 +36,7 @@ const MAX_HEADER_BYTES: usize = 256 * 1024;
 /// A connection that carries no byte in either direction for this long is closed.
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(600);
 /// How long the last bytes may take after one side has closed, or the gateway has begun to stop.
-const LINGER: Duration = Duration::from_secs(2);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 /// After a sandbox was started again, requests wait this long for its port to listen.
 const LISTEN_TIMEOUT: Duration = Duration::from_secs(15);
 const LISTEN_INTERVAL: Duration = Duration::from_millis(200);
@@ -95,7 +95,7 @@ impl Connection {
             tokio::select! {
                 () = carry(outgoing, writer, reader, incoming) => {}
                 () = permit.revoked() => {}
-                () = linger_after(stopping.cancelled()) => {}
+                () = drain_after(stopping.cancelled()) => {}
                 never = wake::undo_late_suspend(&permit.client, &permit.key.sandbox_id) => match never {},
             }
             drop(held);
@@ -112,7 +112,9 @@ impl Connection {
 
     /// Exchanges the connection's slots for `other`. Returns false if the stream has ended.
     pub(super) fn swap_slots(&self, other: &mut Slots) -> bool {
-        self.slots.upgrade().map(|own| std::mem::swap(&mut *own.lock(), other)).is_some()
+        let Some(own) = self.slots.upgrade() else { return false };
+        std::mem::swap(&mut *own.lock(), other);
+        true
     }
 
     /// Copies a WebSocket's bytes in both directions.
@@ -123,7 +125,7 @@ impl Connection {
         };
         tokio::select! {
             Err(error) = copy => tracing::debug!(sandbox_id = self.key.sandbox_id, %error, "a WebSocket broke"),
-            () = linger_after(self.ended.cancelled()) => {}
+            () = drain_after(self.ended.cancelled()) => {}
         }
     }
 }
@@ -154,9 +156,9 @@ pub(super) fn no_response(port: u16, error: &hyper::Error) -> ApiError {
     bad_gateway(Reason::BadResponse, format!("port {port} sent {problem}"))
 }
 
-async fn linger_after(event: impl Future<Output = ()>) {
+async fn drain_after(event: impl Future<Output = ()>) {
     event.await;
-    sleep(LINGER).await;
+    sleep(DRAIN_TIMEOUT).await;
 }
 
 /// What goes to the sandbox.
@@ -212,7 +214,7 @@ async fn carry(
         () = up => {}
         _ = down => {}
         () = silent => {}
-        () = linger_after(incoming.closed()) => {}
+        () = drain_after(incoming.closed()) => {}
     }
 }
 

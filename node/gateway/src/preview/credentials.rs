@@ -4,7 +4,8 @@ use axum::http::header::{CACHE_CONTROL, COOKIE, LOCATION, ORIGIN, REFERRER_POLIC
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderValue, Method, StatusCode, Uri};
 use axum::response::{IntoResponse, Response};
-use sandkeeper_client::text::E2B_KEY_PREFIX;
+use sandkeeper_redaction::E2B_KEY_PREFIX;
+use sandkeeper_vocabulary::tokens::{API_PREFIX, JOIN_PREFIX, PREVIEW_PREFIX, SANDBOX_PREFIX, VOLUME_PREFIX};
 
 use super::headers::{self, COOKIE_NAME, Origin};
 use super::sharing::Sender;
@@ -15,9 +16,10 @@ use crate::request::auth::{API_KEY, bearer_token, header};
 pub(crate) const TOKEN_HEADER: &str = "e2b-traffic-access-token";
 /// The query parameter for a preview token.
 pub(super) const LINK_PARAMETER: &str = "sandkeeper_token";
-pub(super) const CLUSTER_TOKEN_PREFIXES: [&str; 2] = ["skt_", E2B_KEY_PREFIX];
+pub(super) const CLUSTER_TOKEN_PREFIXES: [&str; 2] = [API_PREFIX, E2B_KEY_PREFIX];
 /// The prefixes of the cluster's tokens and the gateway's.
-const TOKEN_PREFIXES: [&str; 6] = ["skt_", E2B_KEY_PREFIX, "skj_", "sks_", "skp_", "skv_"];
+const TOKEN_PREFIXES: [&str; 6] =
+    [API_PREFIX, E2B_KEY_PREFIX, JOIN_PREFIX, SANDBOX_PREFIX, PREVIEW_PREFIX, VOLUME_PREFIX];
 /// No token is shorter.
 const SHORTEST_TOKEN: usize = 32;
 
@@ -35,11 +37,14 @@ pub(super) struct Credentials {
 impl Credentials {
     /// Removes the tokens from a request, and leaves its target as a path and a query.
     pub(super) fn take(head: &mut Parts, origin: &Origin) -> Result<Self, ApiError> {
-        let named = [TOKEN_HEADER, "x-access-token", API_KEY].map(|name| header(&head.headers, name));
-        let presented = named.into_iter().chain([bearer_token(&head.headers)]).flatten();
+        let in_token_headers =
+            [TOKEN_HEADER, "x-access-token", API_KEY].map(|name| header(&head.headers, name));
+        let presented = in_token_headers.into_iter().chain([bearer_token(&head.headers)]).flatten();
         let headers = presented.filter(|token| has_token(token.as_bytes())).map(str::to_owned).collect();
         let is_cross_origin = is_cross_origin(head, origin);
         let mut cookies = take_cookies(&mut head.headers);
+        // The gateway sets its cookie only on a preview's own origin. On the gateway's origin, where headers name the
+        // sandbox, a cookie proves nothing.
         if !origin.is_own {
             cookies.clear();
         }
@@ -139,7 +144,7 @@ mod tests {
             request = request.header(*name, *value);
         }
         let (mut head, ()) = request.body(()).unwrap().into_parts();
-        let origin = Origin::of(&head, true, true).unwrap();
+        let origin = Origin::from_request(&head, true, true).unwrap();
         (Credentials::take(&mut head, &origin).unwrap(), head)
     }
 

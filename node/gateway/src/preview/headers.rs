@@ -45,7 +45,7 @@ pub(super) struct Origin {
 }
 
 impl Origin {
-    pub(super) fn of(head: &Parts, https: bool, is_own: bool) -> Result<Self, ApiError> {
+    pub(super) fn from_request(head: &Parts, https: bool, is_own: bool) -> Result<Self, ApiError> {
         let authority = head.uri.authority().cloned().or_else(|| header(&head.headers, "host")?.parse().ok());
         let authority = authority.filter(|authority: &Authority| !authority.as_str().contains('@'));
         let authority = authority.ok_or_else(|| ApiError::invalid("Host", "must be a host name"))?;

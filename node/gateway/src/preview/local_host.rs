@@ -13,7 +13,7 @@ use super::headers::{FORWARDED_HOST, FORWARDED_PROTO, Origin};
 use super::sharing::Sender;
 
 /// The label with the host that a sandbox's previews present, such as `localhost` or `localhost:${PORT}`.
-pub const PREVIEW_HOST_LABEL: &str = "sandkeeper/preview-host";
+pub const PREVIEW_HOST_LABEL: &str = sandkeeper_vocabulary::labels::PREVIEW_HOST;
 /// Stands for the preview's port.
 const PORT: &str = "${PORT}";
 /// The limit of a label's value.
@@ -112,7 +112,7 @@ mod tests {
 
     fn origin(is_own: bool) -> Origin {
         let (head, ()) = Request::get("/").header(HOST, "5173-a.example.com").body(()).unwrap().into_parts();
-        Origin::of(&head, true, is_own).unwrap()
+        Origin::from_request(&head, true, is_own).unwrap()
     }
 
     fn local() -> LocalHost {

@@ -21,8 +21,8 @@ use axum::response::{IntoResponse, Response};
 use hyper::body::Incoming;
 use sandkeeper_client::Reason;
 
+pub(crate) use self::access::allows_public_traffic;
 use self::access::{Gatekeeper, Permit};
-pub(crate) use self::access::{PUBLIC_TRAFFIC_LABEL, allows_public_traffic, asks_for_public_traffic};
 use self::cells::Cell;
 use self::connection::{Connection, bad_gateway, no_response};
 use self::credentials::Credentials;
@@ -74,16 +74,18 @@ impl Previews {
     }
 
     pub(crate) async fn serve(&self, addressed: Addressed, request: Request) -> Response {
-        let listed = match self.gatekeeper.origins(&addressed).await {
-            Ok(listed) => listed,
+        let listed_origins = match self.gatekeeper.origins(&addressed).await {
+            Ok(listed_origins) => listed_origins,
             Err(error) => return error.into_response(),
         };
-        let sender = Sender::of(request.headers(), &listed);
+        let sender = Sender::classify(request.headers(), &listed_origins);
         let mut served = match sender.preflight(&request) {
             Some(response) => Ok(response),
             None => Box::pin(self.proxy(addressed, request, &sender)).await,
         };
-        if let (Ok(response), false) = (&mut served, listed.is_empty()) {
+        if !listed_origins.is_empty()
+            && let Ok(response) = &mut served
+        {
             sharing::vary(response.headers_mut());
         }
         let mut response = served.into_response();
@@ -102,8 +104,9 @@ impl Previews {
             let message = "previews do not support CONNECT; open a WebSocket over HTTP/1.1";
             return Err(ApiError::new(Reason::MethodNotAllowed, message));
         }
-        let origin = Origin::of(&head, self.gateway.config().https, addressed.by_host)?;
+        let origin = Origin::from_request(&head, self.gateway.config().https, addressed.by_host)?;
         let mut credentials = Credentials::take(&mut head, &origin)?;
+        // The owner has allowed listed pages to use the visitor's cookie.
         credentials.is_cross_origin &= *sender == Sender::Other;
         if head.method == Method::POST && head.uri.path() == SIGN_IN_PATH && origin.is_own {
             let form =
@@ -117,6 +120,7 @@ impl Previews {
             return Ok(credentials::exchange_for_cookie(token, &origin, &Uri::from_static("/"), sender));
         }
         let upgrade = headers::take_websocket_upgrade(&mut head);
+        // A browser that follows a link gets a cookie instead, so that the token leaves its address bar.
         if let Some(token) = self.gatekeeper.valid_link(&addressed, &credentials).await?
             && origin.is_own
             && upgrade.is_none()
@@ -128,12 +132,16 @@ impl Previews {
         let permit = self.gatekeeper.admit(&addressed, &credentials).await?;
 
         headers::for_application(&mut head, &origin, upgrade.is_some());
-        let local = permit.host.as_deref().map(|label| LocalHost::new(label, addressed.port)).transpose();
-        let local = local.map_err(|why| ApiError::invalid(&format!("labels.{PREVIEW_HOST_LABEL}"), why))?;
-        if let Some(local) = &local {
-            local.present(&mut head.headers, &origin, sender);
+        let local_host = permit
+            .host
+            .as_deref()
+            .map(|host| LocalHost::new(host, addressed.port))
+            .transpose()
+            .map_err(|why| ApiError::invalid(&format!("labels.{PREVIEW_HOST_LABEL}"), why))?;
+        if let Some(local_host) = &local_host {
+            local_host.present(&mut head.headers, &origin, sender);
         }
-        let pool = self.pools.of(&permit.namespace, &permit.key.sandbox_id);
+        let pool = self.pools.for_sandbox(&permit.namespace, &permit.key.sandbox_id);
         let is_for_interpreter = addressed.port == INTERPRETER_PORT
             && matches!(head.uri.path().split('/').nth(1), Some("execute" | "contexts"));
         let mut request = Request::from_parts(head, body);
@@ -149,8 +157,8 @@ impl Previews {
         };
         let switches = response.status() == StatusCode::SWITCHING_PROTOCOLS;
         headers::for_client(response.headers_mut(), &origin, switches);
-        if let Some(local) = &local {
-            local.redirect(response.headers_mut(), &origin);
+        if let Some(local_host) = &local_host {
+            local_host.redirect(response.headers_mut(), &origin);
         }
         // The version is that of the connection to the client, whatever the application speaks.
         *response.version_mut() = axum::http::Version::default();

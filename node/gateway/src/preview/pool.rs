@@ -4,7 +4,8 @@
 //! those, so that commands still find one. Anonymous visitors of public ports get only a share of that share, so that
 //! requests with a token still find one. Operators have a reserve beside it.
 //!
-//! A connection holds slots while it serves a request. An unused one holds none, and is closed to make room for a new one.
+//! A connection holds slots while it serves a request. An unused one holds none, and is closed when a new one needs
+//! the capacity.
 
 use std::collections::HashMap;
 use std::num::NonZeroU16;
@@ -28,7 +29,7 @@ use crate::gateway::Gateway;
 /// It admits 1,000 anonymous visitors to one sandbox, and leaves 1,000 of the default `user_streams` for commands.
 const DEFAULT_PER_NAMESPACE: u16 = 1_536;
 /// The most requests of a namespace that wait for a slot. Anonymous ones have a queue of their own.
-const QUEUE: usize = 1_024;
+const MAX_QUEUED: usize = 1_024;
 /// How long a request waits behind a burst of short requests.
 const LONGEST_WAIT: Duration = Duration::from_secs(1);
 /// How long it waits behind older ones, such as WebSockets. The client's previous request may just be releasing its slot.
@@ -85,7 +86,7 @@ impl Limit {
         let slot = if let Ok(slot) = Arc::clone(&self.free).try_acquire_owned() {
             slot
         } else {
-            let _place = queue.try_acquire().map_err(|_| self.full())?;
+            let _queued = queue.try_acquire().map_err(|_| self.full())?;
             let deadline = *self.last_taken.lock() + LONGEST_WAIT;
             let deadline = deadline.clamp(began + SHORTEST_WAIT, began + LONGEST_WAIT);
             let acquired = timeout_at(deadline, Arc::clone(&self.free).acquire_owned()).await;
@@ -107,8 +108,13 @@ struct Namespace {
     reserve: Arc<Semaphore>,
     queue: Semaphore,
     public_queue: Semaphore,
-    /// The oldest first, with the time at which each is closed.
-    unused: Mutex<Vec<(Instant, Connection)>>,
+    /// The oldest first.
+    unused: Mutex<Vec<UnusedConnection>>,
+}
+
+struct UnusedConnection {
+    closes_at: Instant,
+    connection: Connection,
 }
 
 /// The pools of all sandboxes.
@@ -127,14 +133,14 @@ impl Pools {
         }
     }
 
-    pub(super) fn of(&self, namespace: &str, sandbox_id: &str) -> Arc<Pool> {
+    pub(super) fn for_sandbox(&self, namespace: &str, sandbox_id: &str) -> Arc<Pool> {
         self.sandboxes.get_or(sandbox_id, || Pool {
             limits: Limits::new("the sandbox", (self.per_namespace * 3 / 4).max(1)),
             namespace: self.namespaces.get_or(namespace, || Namespace {
                 limits: Limits::new("the sandbox's namespace", self.per_namespace),
                 reserve: Arc::new(Semaphore::new(self.per_namespace.div_ceil(8))),
-                queue: Semaphore::new(QUEUE),
-                public_queue: Semaphore::new(QUEUE),
+                queue: Semaphore::new(MAX_QUEUED),
+                public_queue: Semaphore::new(MAX_QUEUED),
                 unused: Mutex::default(),
             }),
         })
@@ -181,12 +187,17 @@ impl Pool {
         Ok(slots)
     }
 
-    /// Moves `slots` to an unused connection that fits. If there is none, this makes room for a new one.
+    /// Moves `slots` to an unused connection that fits. If there is none, this closes the oldest unused ones as far as
+    /// a new one needs the capacity.
     fn reuse(&self, permit: &Permit, slots: &mut Slots) -> Option<Connection> {
         let mut unused = self.namespace.unused.lock();
-        while let Some(index) = unused.iter().rposition(|(_, open)| open.key == permit.key) {
-            let (_, connection) = unused.remove(index);
-            if !connection.sender.is_closed() && connection.swap_slots(slots) {
+        while let Some(index) = unused.iter().rposition(|unused| unused.connection.key == permit.key) {
+            let connection = unused.remove(index).connection;
+            if connection.sender.is_closed() {
+                continue;
+            }
+            let has_swapped = connection.swap_slots(slots);
+            if has_swapped {
                 return Some(connection);
             }
         }
@@ -207,16 +218,20 @@ impl Pool {
             // The sender is only ever dropped.
             let _ = sent.await;
             let mut slots = Slots::new();
-            if connection.sender.ready().await.is_err() || !connection.swap_slots(&mut slots) {
+            if connection.sender.ready().await.is_err() {
+                return;
+            }
+            let has_swapped = connection.swap_slots(&mut slots);
+            if !has_swapped {
                 return;
             }
             connection.is_reused = true;
-            let closes = Instant::now() + KEPT_FOR;
-            self.namespace.unused.lock().push((closes, connection));
+            let closes_at = Instant::now() + KEPT_FOR;
+            self.namespace.unused.lock().push(UnusedConnection { closes_at, connection });
             // The request that gets the slots must find the connection.
             drop(slots);
-            sleep_until(closes).await;
-            self.namespace.unused.lock().retain(|(time, _)| *time > closes);
+            sleep_until(closes_at).await;
+            self.namespace.unused.lock().retain(|unused| unused.closes_at > closes_at);
         });
         Body::new(body.map_err(move |error| {
             let _held_by_the_body = &sending;
@@ -243,7 +258,7 @@ mod tests {
     async fn anonymous_visitors_leave_slots_for_tokens_and_users_for_operators() {
         let pools = Pools::new(None);
         let user = Claim::namespace("team");
-        let [first, second] = ["first", "second"].map(|id| pools.of("team", id));
+        let [first, second] = ["first", "second"].map(|id| pools.for_sandbox("team", id));
         let public = [take_all(&first, &user, true).await, take_all(&second, &user, true).await];
         assert_eq!(public.each_ref().map(Vec::len), [1_008, 336]);
         let refusal = second.slots(&user, true).await.unwrap_err();
@@ -257,7 +272,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_request_waits_only_behind_recent_ones() {
-        let pool = Pools::new(NonZeroU16::new(1)).of("team", "web");
+        let pool = Pools::new(NonZeroU16::new(1)).for_sandbox("team", "web");
         let user = Claim::namespace("team");
         let first = pool.slots(&user, true).await.unwrap();
         let finish = async {

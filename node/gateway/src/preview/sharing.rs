@@ -1,5 +1,7 @@
 //! Lets pages of the origins that a sandbox's owner lists embed and call its previews.
 
+use std::collections::BTreeSet;
+
 use axum::extract::Request;
 use axum::http::header::{
     ACCESS_CONTROL_ALLOW_CREDENTIALS, ACCESS_CONTROL_ALLOW_HEADERS, ACCESS_CONTROL_ALLOW_METHODS,
@@ -12,14 +14,12 @@ use url::{Origin, Url};
 
 use crate::request::auth::header;
 
-/// The label that lists the origins, such as `https://app.example.com,http://localhost:3000`.
-pub(super) const LABEL: &str = "sandkeeper/preview-origins";
 /// How many seconds a browser may reuse the response to a preflight request.
 const PREFLIGHT_SECONDS: u32 = 600;
 
-/// The origins in the value of [`LABEL`]. Other entries allow nothing.
-pub(super) fn origins(label: &str) -> Vec<Origin> {
-    label.split(',').filter_map(origin_of).collect()
+/// The origins among the entries that an owner has listed. Other entries allow nothing.
+pub(super) fn parse_origins(entries: &BTreeSet<String>) -> Vec<Origin> {
+    entries.iter().filter_map(|entry| origin_of(entry)).collect()
 }
 
 fn origin_of(url: &str) -> Option<Origin> {
@@ -40,8 +40,10 @@ pub(super) enum Sender {
 }
 
 impl Sender {
+    /// Finds how a request relates to the `listed` origins.
+    ///
     /// Browsers send no `Origin` for frames, images and scripts. A page can omit `Referer`, but cannot forge it.
-    pub(super) fn of(headers: &HeaderMap, listed: &[Origin]) -> Self {
+    pub(super) fn classify(headers: &HeaderMap, listed: &[Origin]) -> Self {
         let is_listed = |name: HeaderName| {
             !listed.is_empty()
                 && header(headers, name.as_str())

@@ -25,7 +25,9 @@ impl Page {
         let mut rest = names.into_iter().filter(|name| *name > self.last.as_str());
         let page: Vec<_> = rest.by_ref().take(self.n.unwrap_or(usize::MAX)).collect();
         let link = |last| (LINK, format!("<{path}?n={}&last={last}>; rel=\"next\"", page.len()));
-        (AppendHeaders(rest.next().and(page.last()).map(link)), Json(body(&page))).into_response()
+        let has_more = rest.next().is_some();
+        let next_page = page.last().filter(|_| has_more).map(link);
+        (AppendHeaders(next_page), Json(body(&page))).into_response()
     }
 }
 

@@ -9,7 +9,7 @@ use serde::Deserialize;
 use serde::de::IgnoredAny;
 
 use super::error::RegistryError;
-use super::request::{CONTENT_DIGEST, Call, checked};
+use super::request::{CONTENT_DIGEST, Call, checked_digest};
 use crate::error::ApiError;
 use crate::request::extract::read_body_within;
 use crate::transfer::OPAQUE;
@@ -52,9 +52,9 @@ enum Reference {
 }
 
 impl Reference {
-    fn of(Call { namespace, name, reference, .. }: &Call) -> Result<Self, RegistryError> {
+    fn from_call(Call { namespace, name, reference, .. }: &Call) -> Result<Self, RegistryError> {
         if reference.contains([':', '/']) {
-            return checked(reference).map(Self::Digest);
+            return checked_digest(reference).map(Self::Digest);
         }
         Ok(Self::Tag(v1::ImageRef { namespace: namespace.clone(), name: format!("{name}:{reference}") }))
     }
@@ -62,7 +62,7 @@ impl Reference {
 
 /// Also serves HEAD.
 pub(super) async fn get(call: Call, method: Method) -> Result<Response, RegistryError> {
-    let digest = match Reference::of(&call)? {
+    let digest = match Reference::from_call(&call)? {
         Reference::Tag(image) => {
             call.client.get_image(image, v1::ReadOptions::default()).await?.image.unwrap_or_default().digest
         }
@@ -85,7 +85,7 @@ pub(super) async fn get(call: Call, method: Method) -> Result<Response, Registry
 }
 
 pub(super) async fn put(call: Call, request: Request) -> Result<Response, RegistryError> {
-    let (expected, tag) = match Reference::of(&call)? {
+    let (expected, tag) = match Reference::from_call(&call)? {
         Reference::Tag(image) => (String::new(), Some(image)),
         Reference::Digest(digest) => (digest, None),
     };
@@ -113,7 +113,7 @@ fn rejected(error: ApiError) -> RegistryError {
 
 /// Deletes a tag, or all tags of the repository that have a digest.
 pub(super) async fn delete(call: Call) -> Result<StatusCode, RegistryError> {
-    let tags = match Reference::of(&call)? {
+    let tags = match Reference::from_call(&call)? {
         Reference::Tag(image) => vec![image],
         Reference::Digest(digest) => {
             let own =

@@ -10,11 +10,12 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
 use super::error::RegistryError;
-use crate::admission::{Admission, claim_of};
+use crate::admission::Admission;
 use crate::error::ApiError;
 use crate::gateway::Gateway;
 use crate::request::auth::{Caller, basic_token, presented_token};
 use crate::request::extract::{Path, parse_query};
+use crate::transfer::is_blob_digest;
 
 pub(super) const CONTENT_DIGEST: &str = "docker-content-digest";
 const MAX_NAME_BYTES: usize = 255;
@@ -30,9 +31,7 @@ impl FromRequestParts<Gateway> for Login {
         let token = presented_token(&parts.headers).or(password.as_deref()).ok_or_else(|| {
             ApiError::unauthenticated("log in with any user name, and a token of the cluster as the password")
         })?;
-        let caller = Caller::with_token(gateway, token).await?;
-        Admission::of(&parts.extensions).admit(claim_of(&caller.identity))?;
-        Ok(Self(caller))
+        Ok(Self(Caller::admit(gateway, token, &Admission::from_extensions(&parts.extensions)).await?))
     }
 }
 
@@ -70,7 +69,7 @@ impl FromRequestParts<Gateway> for Call {
         Ok(Self {
             namespace: caller.namespace().to_owned(),
             client: caller.client,
-            admission: Admission::of(&parts.extensions),
+            admission: Admission::from_extensions(&parts.extensions),
             name,
             reference,
             query: parts.uri.query().unwrap_or_default().to_owned(),
@@ -86,12 +85,16 @@ impl Call {
     /// Returns a blob if the namespace has it. A client then skips its upload, so the blob is kept like a new one.
     pub(super) async fn keep(&self, digest: &str) -> Result<Option<v1::Blob>, RegistryError> {
         let request =
-            v1::KeepBlobsRequest { namespace: self.namespace.clone(), names: vec![checked(digest)?] };
+            v1::KeepBlobsRequest { namespace: self.namespace.clone(), names: vec![checked_digest(digest)?] };
         Ok(self.client.keep_blobs(request).await?.blobs.remove(digest))
     }
 
     pub(super) fn download(&self, digest: &str) -> Result<v1::DownloadBlobRequest, RegistryError> {
-        Ok(v1::DownloadBlobRequest { namespace: self.namespace.clone(), digest: checked(digest)?, offset: 0 })
+        Ok(v1::DownloadBlobRequest {
+            namespace: self.namespace.clone(),
+            digest: checked_digest(digest)?,
+            offset: 0,
+        })
     }
 
     pub(super) fn upload(&self, digest: String, size_bytes: Option<u64>) -> v1::UploadBlobStart {
@@ -130,9 +133,8 @@ pub(super) fn is_repository(name: &str) -> bool {
 }
 
 /// Returns a digest if it is valid.
-pub(super) fn checked(digest: &str) -> Result<String, RegistryError> {
-    let hex = digest.strip_prefix("sha256:").unwrap_or_default();
-    if hex.len() == 64 && hex.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f')) {
+pub(super) fn checked_digest(digest: &str) -> Result<String, RegistryError> {
+    if is_blob_digest(digest) {
         return Ok(digest.to_owned());
     }
     Err(RegistryError::invalid("DIGEST_INVALID", "the digest must be `sha256:` and 64 hexadecimal digits"))

@@ -13,7 +13,7 @@ use serde::Deserialize;
 use uuid::Uuid;
 
 use super::error::RegistryError;
-use super::request::{Call, checked};
+use super::request::{Call, checked_digest};
 use crate::request::auth::header;
 use crate::transfer::{Content, content, declared_size, upload_blob};
 
@@ -41,9 +41,9 @@ struct Upload {
 }
 
 impl Upload {
-    fn of(call: &Call) -> Result<Self, RegistryError> {
+    fn from_call(call: &Call) -> Result<Self, RegistryError> {
         let Parameters { chunks, size, .. } = call.query()?;
-        let chunks: Result<Vec<_>, _> = chunks.split_terminator('.').map(checked).collect();
+        let chunks: Result<Vec<_>, _> = chunks.split_terminator('.').map(checked_digest).collect();
         match (call.reference.parse(), chunks) {
             (Ok(id), Ok(chunks)) if chunks.len() <= MAX_CHUNKS => Ok(Self { id, chunks, size }),
             _ => Err(RegistryError::unknown(UNKNOWN, "there is no such upload; use the last Location")),
@@ -71,9 +71,11 @@ impl Upload {
 
     /// Stores the chunks, followed by `body`, as the blob that the query names.
     async fn complete(self, call: &Call, headers: &HeaderMap, body: Body) -> Result<Response, RegistryError> {
-        let digest = checked(&call.query::<Parameters>()?.digest)?;
+        let digest = checked_digest(&call.query::<Parameters>()?.digest)?;
         let last_size = if body.is_end_stream() { Some(0) } else { declared_size(headers) };
-        if let ([whole], Some(0)) = (&self.chunks[..], last_size) {
+        if last_size == Some(0)
+            && let [whole] = &self.chunks[..]
+        {
             if *whole != digest {
                 let message = format!("the content has the digest {whole}, not {digest}");
                 return Err(RegistryError::invalid("DIGEST_INVALID", message));
@@ -119,7 +121,7 @@ pub(super) async fn start(call: Call, headers: HeaderMap, body: Body) -> Result<
 }
 
 pub(super) async fn append(call: Call, headers: HeaderMap, body: Body) -> Result<Response, RegistryError> {
-    let mut upload = Upload::of(&call)?;
+    let mut upload = Upload::from_call(&call)?;
     upload.check_position(&headers)?;
     if upload.chunks.len() == MAX_CHUNKS {
         let message = format!("an upload has at most {MAX_CHUNKS} chunks; send larger ones");
@@ -134,15 +136,15 @@ pub(super) async fn append(call: Call, headers: HeaderMap, body: Body) -> Result
 }
 
 pub(super) async fn finish(call: Call, headers: HeaderMap, body: Body) -> Result<Response, RegistryError> {
-    let upload = Upload::of(&call)?;
+    let upload = Upload::from_call(&call)?;
     upload.complete(&call, &headers, body).await
 }
 
 pub(super) async fn status(call: Call) -> Result<Response, RegistryError> {
-    Ok(Upload::of(&call)?.respond(&call, StatusCode::NO_CONTENT))
+    Ok(Upload::from_call(&call)?.respond(&call, StatusCode::NO_CONTENT))
 }
 
 /// The chunks expire like any unused blob.
 pub(super) async fn cancel(call: Call) -> Result<StatusCode, RegistryError> {
-    Upload::of(&call).map(|_| StatusCode::NO_CONTENT)
+    Upload::from_call(&call).map(|_| StatusCode::NO_CONTENT)
 }

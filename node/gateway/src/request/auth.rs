@@ -34,12 +34,24 @@ pub(crate) struct Caller {
 impl Caller {
     pub(crate) async fn with_token(gateway: &Gateway, token: &str) -> Result<Self, ApiError> {
         let client = client_with_token(gateway, token)?;
-        let identity = gateway.identities().of(token, &client).await?;
+        let identity = gateway.identities().for_token(token, &client).await?;
         audit::identify(&identity);
         Ok(Self { client, identity })
     }
 
-    /// The client for a stream or a wait. That takes several calls, which must outlast a rotation's overlap as one would.
+    /// Authenticates `token`, and counts the request for its holder.
+    pub(crate) async fn admit(
+        gateway: &Gateway,
+        token: &str,
+        admission: &Admission,
+    ) -> Result<Self, ApiError> {
+        let caller = Self::with_token(gateway, token).await?;
+        admission.admit(claim_of(&caller.identity))?;
+        Ok(caller)
+    }
+
+    /// The client for a stream or a wait. That takes several calls, and the later ones must work even if the caller's
+    /// secret has been rotated since the first.
     pub(crate) fn lasting_client(&self, gateway: &Gateway) -> Client {
         self.client.continued_by(gateway.own_client())
     }
@@ -76,9 +88,8 @@ impl FromRequestParts<Gateway> for Caller {
     type Rejection = ApiError;
 
     async fn from_request_parts(parts: &mut Parts, gateway: &Gateway) -> Result<Self, ApiError> {
-        let caller = Self::with_token(gateway, required_token(&parts.headers)?).await?;
-        Admission::of(&parts.extensions).admit(claim_of(&caller.identity))?;
-        Ok(caller)
+        Self::admit(gateway, required_token(&parts.headers)?, &Admission::from_extensions(&parts.extensions))
+            .await
     }
 }
 

@@ -1,9 +1,10 @@
-//! Extractors whose errors are JSON, and name the field or the limit.
+//! Extractors whose errors are JSON, and name the field or the limit, and the JSON bodies of responses.
 
 use std::time::Duration;
 
 use axum::body::HttpBody;
 use axum::extract::{FromRequest, FromRequestParts, Request};
+use axum::http::StatusCode;
 use axum::http::request::Parts;
 use axum::response::{IntoResponse, Response};
 use futures::StreamExt;
@@ -45,13 +46,14 @@ pub(crate) async fn read_body_within(
     limit: usize,
     advice: &str,
 ) -> Result<Vec<u8>, ApiError> {
-    let admission = Admission::of(request.extensions());
+    let admission = Admission::from_extensions(request.extensions());
     let grow = |bytes: &mut Vec<u8>, length: usize| -> Result<(), ApiError> {
         if length > limit {
             let message = format!("the request body exceeds the limit of {limit} bytes; {advice}");
             return Err(ApiError::new(Reason::RequestTooLarge, message));
         }
         if length > bytes.capacity() {
+            // The buffer grows here and not by itself, so that its memory is counted before it is allocated.
             let capacity = length.max(2 * bytes.capacity()).min(limit);
             admission.hold(capacity - bytes.capacity())?;
             bytes.reserve_exact(capacity - bytes.len());
@@ -84,7 +86,7 @@ pub(crate) fn parse_json<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, ApiErro
         return Err(ApiError::invalid("body", "must be a JSON object"));
     }
     let mut parser = serde_json::Deserializer::from_slice(if bytes.is_empty() { b"{}" } else { bytes });
-    let value = serde_path_to_error::deserialize(&mut parser).map_err(|error| named(&error, "body"))?;
+    let value = serde_path_to_error::deserialize(&mut parser).map_err(|error| field_error(&error, "body"))?;
     parser.end().map_err(|error| ApiError::invalid("body", error))?;
     Ok(value)
 }
@@ -96,6 +98,7 @@ pub(crate) fn count_values(json: &[u8]) -> usize {
     let mut count = 0;
     while let Some(byte) = bytes.next() {
         match byte {
+            // An escaped quote does not end a string.
             b'\\' => _ = bytes.next(),
             b'"' => is_text = !is_text,
             b',' | b'[' | b'{' if !is_text => count += 1,
@@ -109,11 +112,11 @@ pub(crate) fn count_values(json: &[u8]) -> usize {
 pub(crate) fn parse_query<T: DeserializeOwned>(query: &str) -> Result<T, ApiError> {
     let pairs = url::form_urlencoded::parse(query.as_bytes());
     let parsed = serde_path_to_error::deserialize(serde_urlencoded::Deserializer::new(pairs));
-    parsed.map_err(|error| named(&error, "query"))
+    parsed.map_err(|error| field_error(&error, "query"))
 }
 
 /// Names the field that an error is about, or else `whole`.
-fn named<E: std::fmt::Display>(error: &serde_path_to_error::Error<E>, whole: &str) -> ApiError {
+fn field_error<E: std::fmt::Display>(error: &serde_path_to_error::Error<E>, whole: &str) -> ApiError {
     let path = error.path().to_string();
     ApiError::invalid(if matches!(path.as_str(), "." | "?") { whole } else { &path }, error.inner())
 }
@@ -132,6 +135,15 @@ impl<S: Send + Sync, T: DeserializeOwned> FromRequest<S> for Json<T> {
 impl<T: Serialize> IntoResponse for Json<T> {
     fn into_response(self) -> Response {
         axum::Json(self.0).into_response()
+    }
+}
+
+/// A JSON response with the status 201.
+pub(crate) struct Created<T>(pub T);
+
+impl<T: Serialize> IntoResponse for Created<T> {
+    fn into_response(self) -> Response {
+        (StatusCode::CREATED, Json(self.0)).into_response()
     }
 }
 

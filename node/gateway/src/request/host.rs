@@ -25,7 +25,11 @@ pub(crate) struct Addressed {
 impl Addressed {
     /// None: the request is for the gateway itself. The host name takes precedence, so that a sandbox's origin never serves
     /// anything else.
-    pub(crate) fn of(uri: &Uri, headers: &HeaderMap, domain: Option<&str>) -> Result<Option<Self>, ApiError> {
+    pub(crate) fn from_request(
+        uri: &Uri,
+        headers: &HeaderMap,
+        domain: Option<&str>,
+    ) -> Result<Option<Self>, ApiError> {
         let host = uri.host().or_else(|| header(headers, HOST.as_str())).unwrap_or_default();
         if let Some(addressed) = domain.and_then(|domain| Self::by_host(host, domain)) {
             return Ok(Some(addressed));
@@ -72,7 +76,8 @@ mod tests {
     fn addressed(headers: &[(&'static str, &str)]) -> Option<(String, u16, bool)> {
         let headers = headers.iter().map(|(name, value)| (name.parse().unwrap(), value.parse().unwrap()));
         let found =
-            Addressed::of(&Uri::from_static("/"), &headers.collect(), Some("example.com:7603")).unwrap();
+            Addressed::from_request(&Uri::from_static("/"), &headers.collect(), Some("example.com:7603"))
+                .unwrap();
         found.map(|found| (found.sandbox_id, found.port, found.by_host))
     }
 

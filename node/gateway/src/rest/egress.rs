@@ -7,7 +7,7 @@ use super::call::Call;
 #[cfg(test)]
 use super::call::Namespace;
 use super::json::spec::Egress;
-use super::json::values::{Time, all, enumeration};
+use super::json::values::{Time, convert_all, enumeration};
 use super::operation::{Operation, operations};
 use crate::error::ApiError;
 use crate::request::extract::{Json, Path};
@@ -82,7 +82,9 @@ impl EgressChange {
     responses((status = 200, body = EgressPolicyList))))]
 async fn list_egress_policies(call: Call) -> Result<Json<EgressPolicyList>, ApiError> {
     let request = v1::ListEgressPoliciesRequest { namespace: call.namespace_filter(), read: None };
-    Ok(Json(EgressPolicyList { policies: all(call.client().list_egress_policies(request).await?.policies) }))
+    Ok(Json(EgressPolicyList {
+        policies: convert_all(call.client().list_egress_policies(request).await?.policies),
+    }))
 }
 
 /// Set the egress policy of a namespace
@@ -161,9 +163,9 @@ struct EgressLogEntry {
 impl From<v1::EgressLogEntry> for EgressLogEntry {
     fn from(wire: v1::EgressLogEntry) -> Self {
         Self {
-            time: Time::of(wire.time),
-            outcome: EgressOutcome::of(wire.outcome()),
-            protocol: EgressProtocol::of(wire.protocol()),
+            time: Time::from_nanos(wire.time),
+            outcome: EgressOutcome::from_wire(wire.outcome()),
+            protocol: EgressProtocol::from_wire(wire.protocol()),
             host: wire.host,
             port: wire.port,
             reason: wire.reason,
@@ -178,5 +180,5 @@ impl From<v1::EgressLogEntry> for EgressLogEntry {
 async fn get_egress_log(call: Call, Path(sandbox): Path<String>) -> Result<Json<EgressLog>, ApiError> {
     let response = call.client().egress_log(call.sandbox(sandbox)).await?;
     let v1::EgressLog { entries, dropped, recording } = response.log.unwrap_or_default();
-    Ok(Json(EgressLog { entries: all(entries), dropped, recording }))
+    Ok(Json(EgressLog { entries: convert_all(entries), dropped, recording }))
 }

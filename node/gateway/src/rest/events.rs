@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use super::call::Call;
 #[cfg(test)]
 use super::call::Namespace;
-use super::json::values::{Time, all, items, lower_case};
+use super::json::values::{Time, convert_all, items, lower_case};
 use super::operation::{Operation, operations};
 use super::sse::{LAST_EVENT_ID, respond, with_json};
 use crate::error::ApiError;
@@ -110,7 +110,7 @@ async fn get_history(
     let HistoryQuery { limit, before_revision } = call.query;
     let found =
         call.client().events(v1::ListEventsRequest { filter, limit, read: None, before_revision }).await?;
-    Ok(Json(History { events: all(found.events), truncated: found.truncated }))
+    Ok(Json(History { events: convert_all(found.events), truncated: found.truncated }))
 }
 
 #[derive(Default, Deserialize)]
@@ -190,7 +190,8 @@ fn messages(
             }
             // Without this, a client whose filter rarely matches would resume from a compacted revision.
             let reached = watch.position().unwrap_or(1) - 1;
-            if last_sent.replace(reached) != Some(reached) {
+            if last_sent != Some(reached) {
+                last_sent = Some(reached);
                 yield message(&watch, reached);
             }
             events = watch.next().await?.events;

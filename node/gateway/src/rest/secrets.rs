@@ -9,7 +9,7 @@ use super::call::Call;
 #[cfg(test)]
 use super::call::Namespace;
 use super::egress::EgressChange;
-use super::json::values::{Time, all};
+use super::json::values::{Time, convert_all};
 use super::operation::{Operation, operations};
 use crate::error::ApiError;
 use crate::request::extract::{IdempotencyKey, Json, Path};
@@ -43,8 +43,8 @@ impl From<v1::Secret> for Secret {
             name: wire.name,
             id: wire.secret_id,
             version: wire.version,
-            create_time: Time::of(wire.create_time),
-            update_time: Time::of(wire.update_time),
+            create_time: Time::from_nanos(wire.create_time),
+            update_time: Time::from_nanos(wire.update_time),
             labels: wire.labels,
             warning: None,
         }
@@ -63,7 +63,7 @@ struct SecretList {
     responses((status = 200, body = SecretList))))]
 async fn list_secrets(call: Call) -> Result<Json<SecretList>, ApiError> {
     let request = v1::ListSecretsRequest { namespace: call.namespace.clone(), read: None };
-    Ok(Json(SecretList { secrets: all(call.client().list_secrets(request).await?.secrets) }))
+    Ok(Json(SecretList { secrets: convert_all(call.client().list_secrets(request).await?.secrets) }))
 }
 
 #[derive(Deserialize)]

@@ -31,7 +31,7 @@ pub(super) fn respond(
                 None => break shutting_down(),
             }
         };
-        yield named("error", &ErrorBody::from(error));
+        yield named_event("error", &ErrorBody::from(error));
     };
     let events = Sse::new(events.map(Ok::<_, Infallible>)).keep_alive(KeepAlive::new());
     ([UNBUFFERED], events).into_response()
@@ -42,7 +42,7 @@ fn shutting_down() -> ApiError {
 }
 
 /// An event whose data is JSON.
-pub(super) fn named(name: &str, data: &impl Serialize) -> Event {
+pub(super) fn named_event(name: &str, data: &impl Serialize) -> Event {
     with_json(Event::default().event(name), data)
 }
 

@@ -8,7 +8,7 @@ use super::call::Call;
 #[cfg(test)]
 use super::call::Namespace;
 use super::json::spec::SandboxSpec;
-use super::json::values::{Time, all, mask};
+use super::json::values::{Time, convert_all, mask};
 use super::operation::{Operation, operations};
 use crate::error::ApiError;
 use crate::request::extract::{IdempotencyKey, Json, Path};
@@ -99,9 +99,9 @@ impl From<v1::Template> for Template {
                 misses,
                 problem,
                 failures,
-                retry_time: Time::of(retry_time),
+                retry_time: Time::from_nanos(retry_time),
             },
-            create_time: Time::of(wire.create_timestamp),
+            create_time: Time::from_nanos(wire.create_timestamp),
             revision: wire.revision,
         }
     }
@@ -173,7 +173,7 @@ async fn list_templates(call: Call<ListQuery>) -> Result<Json<TemplateList>, Api
     let is_own = |template: &v1::Template| namespace.is_empty() || template.namespace == namespace;
     let shared = templates.iter().filter(|template| !is_own(template)).cloned().collect::<Vec<_>>();
     templates.retain(|template| call.query.include_shared || is_own(template));
-    Ok(Json(TemplateList { templates: all(templates), shared_templates: all(shared) }))
+    Ok(Json(TemplateList { templates: convert_all(templates), shared_templates: convert_all(shared) }))
 }
 
 /// Get a template

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 #[cfg(test)]
 use super::call::Namespace;
 use super::call::{Call, PageQuery};
-use super::json::values::{Time, all, enumeration};
+use super::json::values::{Time, convert_all, enumeration};
 use super::operation::{Operation, operations};
 use crate::error::ApiError;
 use crate::request::extract::{IdempotencyKey, Json, Path};
@@ -62,19 +62,19 @@ struct Volume {
 impl From<v1::Volume> for Volume {
     fn from(wire: v1::Volume) -> Self {
         Self {
-            kind: VolumeKind::of(wire.kind()),
+            kind: VolumeKind::from_wire(wire.kind()),
             id: wire.volume_id,
             namespace: wire.namespace,
             name: wire.name,
             size_bytes: wire.size_bytes,
             used_bytes: wire.used_bytes,
-            create_time: Time::of(wire.create_timestamp),
+            create_time: Time::from_nanos(wire.create_timestamp),
             source_snapshot: wire.source_snapshot,
             holder: wire.holder,
             holder_id: wire.holder_id,
             agent_id: wire.agent_id,
             pinned: wire.pinned,
-            checkpoint_time: wire.last_checkpoint.and_then(|checkpoint| Time::of(checkpoint.time)),
+            checkpoint_time: wire.last_checkpoint.and_then(|checkpoint| Time::from_nanos(checkpoint.time)),
             has_store: wire.has_store,
             vm_written: wire.vm_written,
             revision: wire.revision,
@@ -138,7 +138,7 @@ async fn list_volumes(call: Call<PageQuery>) -> Result<Json<VolumeList>, ApiErro
     } else {
         call.client().list_volumes_page(request).await?
     };
-    Ok(Json(VolumeList { volumes: all(page.volumes), next_page_token: page.next_page_token }))
+    Ok(Json(VolumeList { volumes: convert_all(page.volumes), next_page_token: page.next_page_token }))
 }
 
 /// Get a volume
@@ -209,7 +209,7 @@ impl From<v1::VolumeSnapshot> for Snapshot {
             namespace, name, volume, size_bytes, ready, salvaged_from, uploading, ..
         } = wire;
         let id = wire.snapshot_id;
-        let create_time = Time::of(wire.create_timestamp);
+        let create_time = Time::from_nanos(wire.create_timestamp);
         Self { id, namespace, name, volume, size_bytes, create_time, ready, salvaged_from, uploading }
     }
 }
@@ -272,7 +272,7 @@ async fn list_snapshots(call: Call<PageQuery>) -> Result<Json<SnapshotList>, Api
     } else {
         call.client().list_volume_snapshots_page(request).await?
     };
-    Ok(Json(SnapshotList { snapshots: all(page.snapshots), next_page_token: page.next_page_token }))
+    Ok(Json(SnapshotList { snapshots: convert_all(page.snapshots), next_page_token: page.next_page_token }))
 }
 
 /// Get a volume snapshot

@@ -17,7 +17,7 @@ use sandkeeper_client::{Client, Reason, Retry, v1};
 use serde_json::json;
 
 use self::request::RunCode;
-use crate::admission::{Admission, claim_of};
+use crate::admission::Admission;
 use crate::error::ApiError;
 use crate::gateway::Gateway;
 use crate::judge::wait::until_finished;
@@ -56,8 +56,7 @@ async fn run(gateway: &Gateway, admission: &Admission, request: Request) -> Resu
             "the request has no token; put one into the URL, as in https://:TOKEN@HOST/run_code",
         )
     })?;
-    let caller = Caller::with_token(gateway, &token).await?;
-    admission.admit(claim_of(&caller.identity))?;
+    let caller = Caller::admit(gateway, &token, admission).await?;
     let body =
         read_body_within(request, MAX_BODY_BYTES, "send larger tests as blobs to /sandbox/reserve").await?;
     admission.hold(2 * body.len())?;
@@ -71,18 +70,14 @@ async fn run(gateway: &Gateway, admission: &Admission, request: Request) -> Resu
     })
     .await?;
     Box::pin(caller.client.pack_job(&mut submit)).await?;
-    let submitted = Box::pin(caller.client.submit_job(submit)).await.map_err(|error| match ApiError::from(error) {
-        error if error.reason == Reason::TemplateNotFound => {
-            let advice = format!("run `sandkeeper template install judge -n {}`, or change `judge0_template` on the gateway", caller.namespace());
-            ApiError { message: format!("{}; {advice}", error.message), ..error }
-        }
-        error => error,
-    })?;
+    let submitted = Box::pin(caller.client.submit_job(submit))
+        .await
+        .map_err(|error| with_template_advice(error.into(), caller.namespace()))?;
     admission.release_memory();
 
     let job = submitted.job.unwrap_or_default();
     let client = caller.lasting_client(gateway);
-    let mut unfinished = Unfinished { gateway, job: Some((client.clone(), deletion(&job))) };
+    let mut cancel_on_drop = CancelOnDrop { gateway, job: Some((client.clone(), deletion(&job))) };
     let mut job = until_finished(gateway, &client, job).await?;
     let Some(result) = &job.result else {
         return Err(ApiError::new(
@@ -90,11 +85,21 @@ async fn run(gateway: &Gateway, admission: &Admission, request: Request) -> Resu
             format!("the job has not finished: {}", job.reason),
         ));
     };
-    unfinished.job = None;
+    cancel_on_drop.job = None;
     let stored = result.full_result.as_ref().and_then(|blob| blob.length);
     admission.hold(RESPONSE_FACTOR * stored.unwrap_or(0) as usize)?;
     Box::pin(client.load_full_result(&mut job)).await?;
     blocking(move || Ok(response::describe(&job)?.to_string().into_bytes())).await
+}
+
+fn with_template_advice(error: ApiError, namespace: &str) -> ApiError {
+    if error.reason != Reason::TemplateNotFound {
+        return error;
+    }
+    let advice = format!(
+        "run `sandkeeper template install judge -n {namespace}`, or change `judge0_template` on the gateway"
+    );
+    ApiError { message: format!("{}; {advice}", error.message), ..error }
 }
 
 fn deletion(job: &v1::Job) -> v1::DeleteJobRequest {
@@ -106,12 +111,12 @@ fn deletion(job: &v1::Job) -> v1::DeleteJobRequest {
 }
 
 /// Cancels a job whose result nobody will read, as when its client has disconnected.
-struct Unfinished<'a> {
+struct CancelOnDrop<'a> {
     gateway: &'a Gateway,
     job: Option<(Client, v1::DeleteJobRequest)>,
 }
 
-impl Drop for Unfinished<'_> {
+impl Drop for CancelOnDrop<'_> {
     fn drop(&mut self) {
         let Some((client, request)) = self.job.take() else { return };
         self.gateway.tasks().spawn(async move {

@@ -18,6 +18,7 @@ pub(super) fn describe(job: &v1::Job) -> Result<Value, ApiError> {
     let result = result
         .ok_or_else(|| ApiError::new(Reason::Unavailable, format!("the job has failed: {}", job.reason)))?;
     let run = result.cases.first().filter(|run| run.status() != CaseStatus::Skipped);
+    // Without an exit code and a signal, the program never ran.
     if let Some(run) =
         run.filter(|run| run.status() == CaseStatus::RuntimeError && run.exit_code.or(run.signal).is_none())
     {

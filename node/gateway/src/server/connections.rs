@@ -32,8 +32,15 @@ struct Table {
     open: HashMap<u64, Arc<Connection>>,
     next_id: u64,
     warned: Option<Instant>,
-    /// Counts every [`Place`].
+    /// Counts every [`Slot`].
     gauge: Gauge,
+}
+
+/// The open connections of one client.
+#[derive(Default)]
+struct Share {
+    connections: usize,
+    newest_id: u64,
 }
 
 /// An open connection.
@@ -54,7 +61,7 @@ struct Activity {
 }
 
 /// Counts a connection until it is dropped.
-pub(super) struct Place {
+pub(super) struct Slot {
     id: u64,
     connection: Arc<Connection>,
     table: Arc<Mutex<Table>>,
@@ -75,9 +82,10 @@ impl Connections {
     }
 
     /// `None`: the limit is reached, and this client already has its share.
-    pub(super) fn admit(&self, remote: SocketAddr) -> Option<Place> {
+    pub(super) fn admit(&self, remote: SocketAddr) -> Option<Slot> {
         let mut table = self.table.lock();
         if table.open.len() >= self.limit {
+            // A flood of connections must not flood the log.
             if table.warned.is_none_or(|time| time.elapsed() >= WARNING_INTERVAL) {
                 table.warned = Some(Instant::now());
                 tracing::warn!(
@@ -103,7 +111,7 @@ impl Connections {
         table.next_id += 1;
         table.gauge.inc();
         table.open.insert(id, Arc::clone(&connection));
-        Some(Place { id, connection, table: Arc::clone(&self.table) })
+        Some(Slot { id, connection, table: Arc::clone(&self.table) })
     }
 
     /// Closes the connection that has been idle for longest, to free its file descriptor.
@@ -124,14 +132,15 @@ impl Table {
 
     /// The newest connection of the client that has the most, unless `newcomer` would then have more than that client.
     fn over_its_share(&self, newcomer: IpAddr) -> Option<u64> {
-        let mut clients = HashMap::<IpAddr, (usize, u64)>::new();
+        let mut clients = HashMap::<IpAddr, Share>::new();
         for (id, connection) in &self.open {
-            let (count, newest) = clients.entry(client_of(connection.remote)).or_default();
-            *count = *count + 1;
-            *newest = (*newest).max(*id);
+            let share = clients.entry(client_of(connection.remote)).or_default();
+            share.connections += 1;
+            share.newest_id = share.newest_id.max(*id);
         }
-        let own = clients.get(&newcomer).map_or(0, |(count, _)| *count);
-        clients.into_values().max().filter(|(count, _)| *count > own + 1).map(|(_, newest)| newest)
+        let own = clients.get(&newcomer).map_or(0, |share| share.connections);
+        let largest = clients.into_values().max_by_key(|share| (share.connections, share.newest_id))?;
+        (largest.connections > own + 1).then_some(largest.newest_id)
     }
 
     fn evict(&mut self, id: u64) {
@@ -185,13 +194,13 @@ impl Connection {
     }
 }
 
-impl Place {
+impl Slot {
     pub(super) fn connection(&self) -> Arc<Connection> {
         Arc::clone(&self.connection)
     }
 }
 
-impl Drop for Place {
+impl Drop for Slot {
     fn drop(&mut self) {
         let mut table = self.table.lock();
         table.open.remove(&self.id);
@@ -221,36 +230,36 @@ mod tests {
 
     use super::*;
 
-    fn admit(connections: &Connections, remote: &str) -> Option<Place> {
+    fn admit(connections: &Connections, remote: &str) -> Option<Slot> {
         connections.admit(remote.parse().unwrap())
     }
 
-    fn evicted(places: &[Place]) -> Vec<bool> {
-        places.iter().map(|place| place.connection.evicted.is_cancelled()).collect()
+    fn evicted(slots: &[Slot]) -> Vec<bool> {
+        slots.iter().map(|slot| slot.connection.evicted.is_cancelled()).collect()
     }
 
     #[test]
     fn the_longest_idle_connection_is_evicted() {
         let connections = Connections::new(3);
-        let places = [(); 3].map(|()| admit(&connections, "192.0.2.1:1").unwrap());
-        let _busy = places[0].connection.begin_request();
+        let slots = [(); 3].map(|()| admit(&connections, "192.0.2.1:1").unwrap());
+        let _busy = slots[0].connection.begin_request();
         let fourth = admit(&connections, "192.0.2.1:1").unwrap();
-        assert_eq!(evicted(&places), [false, true, false]);
+        assert_eq!(evicted(&slots), [false, true, false]);
         drop(fourth);
         let _fifth = admit(&connections, "192.0.2.1:1").unwrap();
-        assert_eq!(evicted(&places), [false, true, false]);
+        assert_eq!(evicted(&slots), [false, true, false]);
     }
 
     #[test]
     fn a_client_with_only_busy_connections_cannot_lock_others_out() {
         let connections = Connections::new(3);
-        let places = [1, 2, 3].map(|host| admit(&connections, &format!("[2001:db8::{host}]:1")).unwrap());
-        for place in &places {
-            place.connection.begin_request().keep();
+        let slots = [1, 2, 3].map(|host| admit(&connections, &format!("[2001:db8::{host}]:1")).unwrap());
+        for slot in &slots {
+            slot.connection.begin_request().keep();
         }
         assert!(admit(&connections, "[2001:db8::4]:1").is_none());
         let other = admit(&connections, "192.0.2.1:1").unwrap();
-        assert_eq!(evicted(&places), [false, false, true]);
+        assert_eq!(evicted(&slots), [false, false, true]);
         let _busy = other.connection.begin_request();
         assert!(admit(&connections, "192.0.2.1:2").is_none());
     }

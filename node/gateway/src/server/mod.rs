@@ -37,10 +37,11 @@ pub use self::monitor::Monitor;
 use self::request_head::Explained;
 use self::router::{HEALTH_PATH, Routes, holding};
 use self::socket::{Accepted, Socket};
+use crate::config::Limit;
 use crate::error::ApiError;
 use crate::gateway::Gateway;
 
-/// For this many connections, one more is accepted beyond the limit, only to tell its client about that limit.
+/// For this many connections, one more is accepted beyond the limit, only to report that limit to its client.
 const CONNECTIONS_PER_REFUSAL: usize = 16;
 /// The unread bytes of one HTTP/2 request, and of a connection. A few stalled uploads must not block the others.
 const STREAM_WINDOW: u32 = 3 * 1024 * 1024;
@@ -50,7 +51,7 @@ const TCP_KEEPALIVE: Duration = Duration::from_mins(1);
 /// How long requests in progress may take to finish after the listener has closed.
 const SHUTDOWN_GRACE: Duration = Duration::from_secs(10);
 /// How long a closing connection without a request may take to send what it has buffered.
-const LINGER: Duration = Duration::from_secs(1);
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 /// The pause after a failed accept. The usual cause, a lack of file descriptors, lasts a while.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 /// The most characters of a path in the request log.
@@ -71,7 +72,7 @@ impl Gateway {
                 self.stopping().clone().run_until_cancelled_owned(certificate.clone().keep_reloading()),
             );
         }
-        let http = http(self.config().connections().0);
+        let http = http(self.config().connections().size);
         let server = Server { gateway: self.clone(), routes: Routes::new(self), certificate, http };
         let drained = async {
             stop.await;
@@ -83,6 +84,7 @@ impl Gateway {
                 );
             }
         };
+        // The listener keeps accepting during the drain, and closes when that ends.
         tokio::select! {
             () = server.run(listener) => {}
             () = drained => {}
@@ -127,7 +129,7 @@ impl Server {
     }
 
     async fn accept(self: Arc<Self>, listener: TcpListener) {
-        let (limit, remedy) = self.gateway.config().connections();
+        let Limit { size: limit, remedy } = self.gateway.config().connections();
         let connections = Connections::new(limit).counted_in(self.gateway.metrics().connections.clone());
         let refused = Connections::new(limit.div_ceil(CONNECTIONS_PER_REFUSAL));
         let message =
@@ -145,13 +147,14 @@ impl Server {
                 }
             };
             let Ok(remote) = stream.peer_addr() else { continue };
+            // A connection beyond the limit gets one error response, as long as `refused` has capacity for it.
             let admitted = connections.admit(remote);
             let refusal = admitted.is_none().then(|| full.clone());
-            let Some(place) = admitted.or_else(|| refused.admit(remote)) else { continue };
-            let connection = place.connection();
+            let Some(slot) = admitted.or_else(|| refused.admit(remote)) else { continue };
+            let connection = slot.connection();
             let server = Arc::clone(&self);
             let evicted = connection.evicted.clone();
-            let accepted = Accepted::new(stream, place);
+            let accepted = Accepted::new(stream, slot);
             self.gateway.tasks().spawn(evicted.run_until_cancelled_owned(async move {
                 server.handshake(accepted.socket().await, connection, refusal).await;
                 server.gateway.stopping().run_until_cancelled(accepted.drain()).await;
@@ -181,7 +184,7 @@ impl Server {
         refusal: Option<ApiError>,
     ) {
         let routes = self.routes.clone();
-        let of_requests = Arc::clone(&connection);
+        let for_requests = Arc::clone(&connection);
         let has_refused = CancellationToken::new();
         let refusal = refusal.map(|error| (error, has_refused.clone()));
         let service = service_fn(move |request| {
@@ -189,7 +192,7 @@ impl Server {
                 has_refused.cancel();
                 error.clone()
             });
-            respond(routes.clone(), Arc::clone(&of_requests), request, refusal)
+            respond(routes.clone(), Arc::clone(&for_requests), request, refusal)
         });
         let stream = Explained::new(stream, Arc::clone(&connection));
         let mut served = pin!(self.http.serve_connection_with_upgrades(TokioIo::new(stream), service));
@@ -201,7 +204,7 @@ impl Server {
             () = self.gateway.stopping().cancelled() => {}
         }
         served.as_mut().graceful_shutdown();
-        while timeout(LINGER, served.as_mut()).await.is_err() && connection.is_busy() {}
+        while timeout(FLUSH_TIMEOUT, served.as_mut()).await.is_err() && connection.is_busy() {}
     }
 }
 

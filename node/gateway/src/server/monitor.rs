@@ -23,7 +23,13 @@ pub struct Monitor {
     gateway: Gateway,
     https_certificate: Option<HttpsCertificate>,
     client_certificate_expiry: Box<dyn Fn() -> Option<SystemTime> + Send + Sync>,
-    last_check: Mutex<Option<(Instant, Result<(), String>)>>,
+    last_check: Mutex<Option<Check>>,
+}
+
+/// A call that has checked the cluster.
+struct Check {
+    time: Instant,
+    result: Result<(), String>,
 }
 
 impl Monitor {
@@ -44,13 +50,13 @@ impl Monitored for Monitor {
             return Err("the gateway is shutting down".to_owned());
         }
         let mut last = self.last_check.lock().await;
-        if let Some((_, result)) = last.as_ref().filter(|(time, _)| time.elapsed() < CHECK_LIFETIME) {
-            return result.clone();
+        if let Some(check) = last.as_ref().filter(|check| check.time.elapsed() < CHECK_LIFETIME) {
+            return check.result.clone();
         }
         let client = self.gateway.own_client().with_deadline(CHECK_DEADLINE);
         let result = Box::pin(client.who_am_i()).await.map(drop);
         let result = result.map_err(|error| format!("the gateway cannot use the cluster: {error}"));
-        *last = Some((Instant::now(), result.clone()));
+        *last = Some(Check { time: Instant::now(), result: result.clone() });
         result
     }
 

@@ -12,7 +12,7 @@ use axum::http::Version;
 use http_body::{Frame, SizeHint};
 use hyper::body::Incoming;
 
-/// The same request, with a body that ends without an error only if the client has sent all of it.
+/// Gives a request a body that ends without an error only if the client has sent all of it.
 pub(super) fn checked(request: Request<Incoming>) -> Request {
     if request.version() == Version::HTTP_2 {
         request.map(|body| Body::new(Http2Body(body)))

@@ -22,7 +22,7 @@ use crate::error::ApiError;
 use crate::gateway::Gateway;
 use crate::preview::Previews;
 use crate::request::host::{Addressed, ENVD_PORT};
-use crate::telemetry::audit::Source;
+use crate::telemetry::audit::{SandboxPort, Source};
 use crate::telemetry::metrics::Route;
 use crate::{console, e2b, judge, judge0, registry, rest, sandbox_fusion};
 
@@ -76,7 +76,7 @@ impl Routes {
 
     async fn dispatch(self, mut request: Request) -> Response {
         let domain = self.gateway.config().domain.as_deref();
-        let routes = match Addressed::of(request.uri(), request.headers(), domain) {
+        let routes = match Addressed::from_request(request.uri(), request.headers(), domain) {
             Err(error) => return without_sniffing(error.into_response()),
             Ok(None) => match registry::routable(request.uri()) {
                 Some(uri) => {
@@ -111,7 +111,7 @@ fn audited(api: &'static str, routes: Router<Gateway>) -> Router<Gateway> {
 }
 
 fn source(api: &'static str, request: &Request, to: Option<&Addressed>) -> Source {
-    Source::new(api, request, to.map(|to| (to.sandbox_id.clone(), to.port)))
+    Source::new(api, request, to.map(|to| SandboxPort { sandbox_id: to.sandbox_id.clone(), port: to.port }))
 }
 
 /// Keeps `held` for as long as the body of the response exists.

@@ -12,7 +12,7 @@ use tokio::sync::{Mutex, OwnedMutexGuard};
 use tokio::time::timeout;
 use tokio_util::sync::WaitForCancellationFutureOwned;
 
-use super::connections::Place;
+use super::connections::Slot;
 
 /// The first byte of a TLS connection.
 const TLS_HANDSHAKE_RECORD: u8 = 0x16;
@@ -24,21 +24,17 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 /// An accepted TCP stream, which is lent to HTTP as a [`Socket`].
 pub(super) struct Accepted {
     stream: Arc<Mutex<TcpStream>>,
-    place: Arc<Place>,
+    slot: Arc<Slot>,
 }
 
 impl Accepted {
-    pub(super) fn new(stream: TcpStream, place: Place) -> Self {
-        Self { stream: Arc::new(Mutex::new(stream)), place: Arc::new(place) }
+    pub(super) fn new(stream: TcpStream, slot: Slot) -> Self {
+        Self { stream: Arc::new(Mutex::new(stream)), slot: Arc::new(slot) }
     }
 
     pub(super) async fn socket(&self) -> Socket {
-        let evicted = Box::pin(self.place.connection().evicted.clone().cancelled_owned());
-        Socket {
-            stream: Arc::clone(&self.stream).lock_owned().await,
-            evicted,
-            _place: Arc::clone(&self.place),
-        }
+        let evicted = Box::pin(self.slot.connection().evicted.clone().cancelled_owned());
+        Socket { stream: Arc::clone(&self.stream).lock_owned().await, evicted, _slot: Arc::clone(&self.slot) }
     }
 
     /// Discards what the client still sends, unless an upgrade has kept the socket. Closing with unread data resets the
@@ -54,7 +50,7 @@ impl Accepted {
 pub(super) struct Socket {
     stream: OwnedMutexGuard<TcpStream>,
     evicted: Pin<Box<WaitForCancellationFutureOwned>>,
-    _place: Arc<Place>,
+    _slot: Arc<Slot>,
 }
 
 impl Socket {

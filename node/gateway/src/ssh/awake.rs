@@ -13,7 +13,7 @@ use sandkeeper_client::{Client, Reason, v1};
 use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
 
-use super::boxes::reference;
+use crate::gateway::reference;
 use crate::wake::wake;
 
 /// A box is touched four times per idle timeout, and at least this often.
@@ -63,7 +63,7 @@ impl Awake {
             if timeout(self.interval(), self.used.notified()).await.is_ok() {
                 sleep(self.interval().min(LATE_CHECK)).await;
             }
-            join_all(self.all().into_iter().map(|held| self.renew(client, held.target))).await;
+            join_all(self.held_boxes().into_iter().map(|held| self.renew(client, held.target))).await;
         }
     }
 
@@ -73,10 +73,10 @@ impl Awake {
 
     /// Makes the idle timeouts count from now.
     pub(super) async fn release(&self, client: &Client) {
-        join_all(self.all().into_iter().map(|held| touch(client, held.target))).await;
+        join_all(self.held_boxes().into_iter().map(|held| touch(client, held.target))).await;
     }
 
-    fn all(&self) -> Vec<Held> {
+    fn held_boxes(&self) -> Vec<Held> {
         self.held.lock().values().cloned().collect()
     }
 
@@ -89,7 +89,9 @@ impl Awake {
                     tracing::debug!(sandbox_id, %error, "cannot wake a box that has a connection");
                 }
             }
-            Err(Reason::SandboxNotFound) => drop(self.held.lock().remove(&sandbox_id)),
+            Err(Reason::SandboxNotFound) => {
+                self.held.lock().remove(&sandbox_id);
+            }
             _ => {}
         }
     }

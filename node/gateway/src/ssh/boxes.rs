@@ -8,13 +8,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use sandkeeper_client::{Client, ClientError, Code, Reason, v1};
+use sandkeeper_vocabulary::labels::SSH_KEY;
 
 use super::commands::BoxName;
 use super::config::SshConfig;
 pub(super) use super::messages::describe;
+use crate::gateway::reference;
 
-/// Its value is the id of the key that owns a box.
-const KEY_LABEL: &str = "sandkeeper/ssh-key";
 /// How long a removal waits until the box no longer counts against the quota.
 const REMOVE_WAIT: Duration = Duration::from_secs(10);
 /// The most templates that an error suggests.
@@ -36,13 +36,6 @@ pub(super) enum BoxError {
     Cluster(#[from] ClientError),
     #[error("{0}")]
     Other(String),
-}
-
-/// Refers to a sandbox of any namespace by its id.
-pub(super) fn reference(sandbox: &v1::Sandbox) -> v1::SandboxRef {
-    let sandbox_id = sandbox.sandbox_id.clone();
-    let namespace = sandbox.namespace.clone();
-    v1::SandboxRef { sandbox_id, namespace, name: String::new() }
 }
 
 impl Boxes {
@@ -75,13 +68,13 @@ impl Boxes {
     }
 
     fn labels(&self) -> BTreeMap<String, String> {
-        [(KEY_LABEL.to_owned(), self.owner().clone())].into()
+        [(SSH_KEY.to_owned(), self.owner().clone())].into()
     }
 
     /// `None`: the sandbox is not a box of this key.
-    fn name_of(&self, sandbox: &v1::Sandbox) -> Option<BoxName> {
+    fn box_name(&self, sandbox: &v1::Sandbox) -> Option<BoxName> {
         let name = BoxName::parse(sandbox.name.strip_prefix(&self.prefix())?).ok()?;
-        (sandbox.labels.get(KEY_LABEL) == Some(self.owner())).then_some(name)
+        (sandbox.labels.get(SSH_KEY) == Some(self.owner())).then_some(name)
     }
 
     pub(super) async fn find(&self, name: &BoxName) -> Result<Option<v1::Sandbox>, BoxError> {
@@ -96,9 +89,9 @@ impl Boxes {
         if matches!(sandbox.phase(), v1::Phase::Terminating | v1::Phase::Gone) {
             return Ok(None);
         }
-        if self.name_of(&sandbox).as_ref() != Some(name) {
+        if self.box_name(&sandbox).as_ref() != Some(name) {
             return Err(BoxError::Other(format!(
-                "the sandbox {} is not your box, because it lacks the label {KEY_LABEL}={}; use another name",
+                "the sandbox {} is not your box, because it lacks the label {SSH_KEY}={}; use another name",
                 sandbox.name,
                 self.owner()
             )));
@@ -112,7 +105,7 @@ impl Boxes {
         let request = v1::ListSandboxesRequest { namespace, label_selector, ..Default::default() };
         let all = self.client.list_all(request).await?.sandboxes.into_iter();
         let live = all.filter(|sandbox| sandbox.phase() != v1::Phase::Terminating);
-        Ok(live.filter_map(|sandbox| Some((self.name_of(&sandbox)?, sandbox))).collect())
+        Ok(live.filter_map(|sandbox| Some((self.box_name(&sandbox)?, sandbox))).collect())
     }
 
     /// Checks a user's choice of a template for a box. The cluster would let the gateway use any. The unshared templates
@@ -170,6 +163,7 @@ impl Boxes {
         match self.client.with_deadline(deadline).create(request).await {
             Ok(created) => Ok(created.sandbox),
             Err(error) => match error.known_reason() {
+                // None of these is final. The caller reads the box again, and goes on from its phase.
                 Reason::NameTaken | Reason::NotRunningYet | Reason::AgentLost => Ok(None),
                 Reason::TemplateNotFound => Err(BoxError::Other(format!(
                     "cannot create box {name}: the template {1} does not exist yet; ask the operator to run \

@@ -28,12 +28,23 @@ Any other command runs in your default box. To run a program with one of these n
 To use another box, also with scp, sftp, rsync, git and -L: ssh box+NAME@HOST
 ";
 
+/// Why a command line or a user name is invalid. The text is for the user.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub(super) enum UsageError {
+    #[error(
+        "{0:?} is not a valid box name; use 1 to {MAX_NAME_CHARS} lowercase letters, digits and inner hyphens"
+    )]
+    BoxName(String),
+    #[error("usage: {0}")]
+    Arguments(&'static str),
+}
+
 /// A valid name of a box, which is unique among the boxes of one key.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct BoxName(String);
 
 impl BoxName {
-    pub(super) fn parse(text: &str) -> Result<Self, String> {
+    pub(super) fn parse(text: &str) -> Result<Self, UsageError> {
         let is_allowed = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-';
         if (1..=MAX_NAME_CHARS).contains(&text.len())
             && text.bytes().all(is_allowed)
@@ -41,14 +52,11 @@ impl BoxName {
         {
             return Ok(Self(text.to_owned()));
         }
-        let shown: String = text.chars().take(2 * MAX_NAME_CHARS).collect();
-        Err(format!(
-            "{shown:?} is not a valid box name; use 1 to {MAX_NAME_CHARS} lowercase letters, digits and inner hyphens"
-        ))
+        Err(UsageError::BoxName(text.chars().take(2 * MAX_NAME_CHARS).collect()))
     }
 
     /// The box that an SSH user name selects.
-    pub(super) fn of_user(user: &str) -> Result<Self, String> {
+    pub(super) fn from_user_name(user: &str) -> Result<Self, UsageError> {
         let after_namespace = || Some(user.strip_prefix(NAMESPACE_PREFIX)?.split_once('+')?.1);
         Self::parse(user.strip_prefix(USER_PREFIX).or_else(after_namespace).unwrap_or(DEFAULT_BOX))
     }
@@ -82,8 +90,9 @@ pub(super) enum Command {
 
 impl Command {
     /// `None`: the line is for the box's shell.
-    pub(super) fn parse(line: &str) -> Result<Option<Self>, String> {
+    pub(super) fn parse(line: &str) -> Result<Option<Self>, UsageError> {
         let (verb, rest) = first_word(line);
+        // No command but `connect` has more than three arguments, so a fourth suffices to reject a line.
         let arguments: Vec<_> = rest.split_ascii_whitespace().take(4).collect();
         Ok(Some(match (verb, arguments.as_slice()) {
             ("list", []) => Self::List,
@@ -99,18 +108,18 @@ impl Command {
                 template: Some((*template).to_owned()),
             },
             ("spinup", _) => {
-                return Err(
-                    "usage: spinup NAME [--cold] or spinup NAME --template NAMESPACE/TEMPLATE".to_owned()
-                );
+                return Err(UsageError::Arguments(
+                    "spinup NAME [--cold] or spinup NAME --template NAMESPACE/TEMPLATE",
+                ));
             }
-            ("connect", []) => return Err("usage: connect NAME [COMMAND]".to_owned()),
+            ("connect", []) => return Err(UsageError::Arguments("connect NAME [COMMAND]")),
             ("connect", _) => {
                 let (name, command) = first_word(rest);
                 let command = (!command.is_empty()).then(|| command.to_owned());
                 Self::Connect { name: BoxName::parse(name)?, command }
             }
             ("remove", [name]) => Self::Remove(BoxName::parse(name)?),
-            ("remove", _) => return Err("usage: remove NAME".to_owned()),
+            ("remove", _) => return Err(UsageError::Arguments("remove NAME")),
             _ => return Ok(None),
         }))
     }
@@ -150,14 +159,14 @@ mod tests {
 
     #[test]
     fn only_a_prefixed_user_name_selects_a_box() {
-        assert!(BoxName::of_user("work").unwrap().is_default());
-        assert_eq!(BoxName::of_user("box+work"), BoxName::parse("work"));
-        assert!(BoxName::of_user("box+").is_err());
-        assert!(BoxName::of_user("ns+team").unwrap().is_default());
-        assert_eq!(BoxName::of_user("ns+team+work"), BoxName::parse("work"));
+        assert!(BoxName::from_user_name("work").unwrap().is_default());
+        assert_eq!(BoxName::from_user_name("box+work"), BoxName::parse("work"));
+        assert!(BoxName::from_user_name("box+").is_err());
+        assert!(BoxName::from_user_name("ns+team").unwrap().is_default());
+        assert_eq!(BoxName::from_user_name("ns+team+work"), BoxName::parse("work"));
         let users = ["ns+team", "ns+team+work", "box+team", "team"];
         assert_eq!(users.map(namespace_of_user), [Some("team"), Some("team"), None, None]);
-        assert!(!BoxName::of_user("box+\x1b[2J").unwrap_err().contains('\x1b'));
+        assert!(!BoxName::from_user_name("box+\x1b[2J").unwrap_err().to_string().contains('\x1b'));
     }
 
     #[test]

@@ -15,9 +15,9 @@ use tokio::net::TcpStream;
 use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
 
-use super::channels::{Addresses, QUEUED_MESSAGES, REVERSE_CHANNELS, Readers};
+use super::channels::{Addresses, MAX_REVERSE_CHANNELS, QUEUED_MESSAGES, Readers};
 use super::config::HostKey;
-use super::handler::{ATTEMPTS, CHANNELS, Handler, WINDOW_BYTES};
+use super::handler::{Handler, MAX_CHANNELS, MAX_LOGIN_ATTEMPTS, WINDOW_BYTES};
 use super::limits::Slot;
 use super::logins::Logins;
 
@@ -37,7 +37,7 @@ const STALL_TIMEOUT: Duration = Duration::from_mins(3);
 /// How often a client that has logged in is sent something, because proxies close silent connections, some after 50 s.
 const PROXY_KEEPALIVE: Duration = Duration::from_secs(20);
 /// How long a client may take to read why it is disconnected.
-const LINGER: Duration = Duration::from_secs(1);
+const DISCONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The protocol's settings. russh's default algorithms are modern, except for RSA with SHA-1.
 pub(super) fn protocol(host_key: HostKey) -> Arc<Config> {
@@ -48,12 +48,12 @@ pub(super) fn protocol(host_key: HostKey) -> Arc<Config> {
     config.methods = [MethodKind::PublicKey].as_slice().into();
     // There is no password to guess, and a delay would slow down every client that offers another key first.
     config.auth_rejection_time = Duration::ZERO;
-    config.max_auth_attempts = ATTEMPTS;
+    config.max_auth_attempts = MAX_LOGIN_ATTEMPTS;
     config.keepalive_interval = Some(KEEPALIVE_INTERVAL);
     config.keepalive_max = KEEPALIVE_PROBES;
     config.inactivity_timeout = Some(STALL_TIMEOUT);
     // russh also counts channels that are closing, and refuses without naming the limit.
-    config.max_channels = 2 * (CHANNELS + REVERSE_CHANNELS);
+    config.max_channels = 2 * (MAX_CHANNELS + MAX_REVERSE_CHANNELS);
     config.window_size = WINDOW_BYTES;
     config.channel_buffer_size = QUEUED_MESSAGES;
     Arc::new(config)
@@ -89,13 +89,14 @@ pub(super) async fn serve(
         Ok(user) = user => user,
         () = &mut session => return,
     };
+    // The connection now counts against the limits of its key, and no longer as a handshake.
     drop(handshake);
     let _in_progress = logins.gateway().in_progress().token();
     let _counted = logins.gateway().metrics().open_ssh_session();
     let key = user.login.boxes.key();
     tracing::info!(%remote, key = key.id, namespace = key.namespace, "SSH login");
 
-    let farewell = tokio::select! {
+    let disconnect_reason = tokio::select! {
         () = &mut session => None,
         () = stopping.cancelled() => Some("the gateway is shutting down; log in again"),
         () = Box::pin(logins.revoked(&user.login)) => Some("your key was removed"),
@@ -103,15 +104,15 @@ pub(super) async fn serve(
         never = keep_proxies_open(&handle) => match never {},
     };
     drop(close_channels);
-    if let Some(message) = farewell {
+    if let Some(message) = disconnect_reason {
         let disconnect = handle.disconnect(Disconnect::ByApplication, message.to_owned(), String::new());
-        let _ = timeout(LINGER, async { tokio::join!(disconnect, &mut session) }).await;
+        let _ = timeout(DISCONNECT_TIMEOUT, async { tokio::join!(disconnect, &mut session) }).await;
     }
     drop(session);
     stopping.run_until_cancelled(Box::pin(user.release_boxes())).await;
 }
 
-/// Like a keepalive, this is a global request that every client refuses. russh's own cannot wait for the login.
+/// Repeats a global request that every client refuses, as a keepalive does. russh's keepalive cannot wait for the login.
 async fn keep_proxies_open(connection: &Handle) -> Infallible {
     loop {
         sleep(PROXY_KEEPALIVE).await;
@@ -121,13 +122,13 @@ async fn keep_proxies_open(connection: &Handle) -> Infallible {
 
 /// Tells a client why it is not served, without the cost of a key exchange.
 pub(super) async fn refuse(mut stream: TcpStream, message: &str) {
-    let told = async {
+    let send = async {
         stream.write_all(&refusal(message)).await?;
         stream.shutdown().await?;
         // Closing a socket with unread data resets the connection, which can discard the message.
         copy(&mut stream, &mut sink()).await
     };
-    let _ = timeout(LINGER, told).await;
+    let _ = timeout(DISCONNECT_TIMEOUT, send).await;
 }
 
 /// The server's first line, and an unencrypted SSH_MSG_DISCONNECT (RFC 4253, sections 6 and 11.1).

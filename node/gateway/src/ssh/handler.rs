@@ -15,36 +15,37 @@ use tokio::sync::oneshot;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
-use super::boxes::reference;
 use super::channels::{Addresses, Forward, Link, Readers, Reverse, Target};
 use super::commands::BoxName;
 use super::local::{self, Destination};
-use super::logins::{Logins, Registration, acceptable};
+use super::logins::{LoginRefusal, Logins, Registration, acceptable_key};
 use super::messages::plain;
 use super::user::User;
+use crate::gateway::reference;
 use crate::telemetry::metrics::SshLogin;
 
 /// The most failed attempts to log in on one connection, and the most keys that it may offer.
-pub(super) const ATTEMPTS: usize = 12;
+pub(super) const MAX_LOGIN_ATTEMPTS: usize = 12;
 /// The most open channels of a connection.
-pub(super) const CHANNELS: usize = 256;
+pub(super) const MAX_CHANNELS: usize = 256;
 /// The most unread input of a channel.
 pub(super) const WINDOW_BYTES: u32 = 1024 * 1024;
-/// The same once input flows, on a connection that has a permit for that and at most so many channels.
+/// The most unread input of a channel once input flows, if its connection has a permit for that and at most
+/// [`MAX_WIDE_CHANNELS`] channels.
 const WIDE_WINDOW_BYTES: u32 = 4 * WINDOW_BYTES;
-const WIDE_CHANNELS: usize = 2;
+const MAX_WIDE_CHANNELS: usize = 2;
 /// The longest name of a signal.
-const SIGNAL_BYTES: usize = 16;
+const MAX_SIGNAL_BYTES: usize = 16;
 /// The most bytes of late requests on one channel, and what each counts besides its text. russh queues them behind the
 /// session's input, without a limit on their size.
 const MAX_LATE_BYTES: usize = 1024 * 1024;
 const REQUEST_OVERHEAD: usize = 1024;
 /// The longest bind address of a remote forward.
-const ADDRESS_BYTES: usize = 255;
+const MAX_ADDRESS_BYTES: usize = 255;
 /// How long a remote forward waits for its box. russh handles nothing else of the connection meanwhile.
 const LISTEN_TIMEOUT: Duration = Duration::from_mins(2);
 /// The most refusals that are kept for the first session.
-const NOTICES: usize = 8;
+const MAX_NOTICES: usize = 8;
 
 /// The state of one connection.
 pub(super) struct Handler {
@@ -59,13 +60,14 @@ pub(super) struct Handler {
     /// The fingerprints of the keys that it has offered.
     offers: Vec<String>,
     /// The key that was accepted last, but has not signed yet.
-    offered: Option<(String, Result<Registration, ClientError>)>,
+    offered: Option<OfferedKey>,
     /// SSH cannot say why a login fails. So a key that is valid, but cannot be served now, is accepted and then
     /// disconnected with this message.
     refusal: Option<String>,
     user: Option<Arc<User>>,
     logged_in: Option<oneshot::Sender<Arc<User>>>,
     channels: HashMap<ChannelId, OpenChannel>,
+    /// The permit for [`WIDE_WINDOW_BYTES`].
     wide: Option<Permit>,
     reverse: Option<Arc<Reverse>>,
     /// The bytes of late requests on the channels that the gateway has opened.
@@ -74,11 +76,24 @@ pub(super) struct Handler {
     notices: Option<Vec<String>>,
 }
 
+struct OfferedKey {
+    public_key: String,
+    registration: Result<Registration, ClientError>,
+}
+
 struct OpenChannel {
     /// Cancelled when the client closes the channel, or its task ends.
     closed: CancellationToken,
     has_started: bool,
     late_bytes: usize,
+}
+
+/// What a request does to a session that has not started yet.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum RequestEffect {
+    Prepares,
+    Starts,
+    Unsupported,
 }
 
 impl Handler {
@@ -114,15 +129,15 @@ impl Handler {
         user_name: &str,
         public_key: String,
         registration: Result<Registration, ClientError>,
-    ) -> Result<User, String> {
-        let selected = BoxName::of_user(user_name)?;
+    ) -> Result<User, LoginRefusal> {
+        let selected = BoxName::from_user_name(user_name)?;
         let key = match registration {
             Ok(Registration::Known(key)) => key,
             Ok(Registration::Open) => Box::pin(self.logins.sign_up(&public_key, self.remote)).await?,
-            Ok(Registration::Denied) => return Err("your key is not registered".to_owned()),
+            Ok(Registration::Denied) => return Err(LoginRefusal::NotRegistered),
             Err(error) => {
                 tracing::warn!(%error, "cannot look up an SSH key");
-                return Err("the gateway cannot check your key now; try again later".to_owned());
+                return Err(LoginRefusal::LookupFailed);
             }
         };
         Ok(User::new(self.logins.log_in(key, public_key, self.remote)?, selected))
@@ -134,11 +149,11 @@ impl Handler {
 
     /// Counts a new channel, or names the limit that is reached.
     fn admit_channel(&self, user: &User) -> Result<Permit, russh::ChannelOpenFailure> {
-        let admitted = if self.open_channels() < CHANNELS {
-            self.logins.admit_channel(&user.login)
+        let admitted = if self.open_channels() < MAX_CHANNELS {
+            self.logins.admit_channel(&user.login).map_err(|full| full.to_string())
         } else {
             Err(format!(
-                "the connection has reached its limit of {CHANNELS} channels; open another connection"
+                "the connection has reached its limit of {MAX_CHANNELS} channels; open another connection"
             ))
         };
         let code = russh::ChannelOpenFailure::ResourceShortage.code();
@@ -154,19 +169,22 @@ impl Handler {
         closed
     }
 
-    /// Replies to a request with `bytes` of text that prepares or `starts` a session. It fails once the session has started.
+    /// Replies to a request that has `bytes` of text. Every request fails once the session has started.
     fn reply(
         &mut self,
         id: ChannelId,
         bytes: usize,
-        starts: bool,
-        accept: bool,
+        effect: RequestEffect,
         session: &mut Session,
     ) -> Result<(), Error> {
         let late_bytes = match self.channels.get_mut(&id) {
             Some(channel) if !channel.has_started => {
-                channel.has_started = starts;
-                return if accept { session.channel_success(id) } else { session.channel_failure(id) };
+                channel.has_started = effect == RequestEffect::Starts;
+                return if effect == RequestEffect::Unsupported {
+                    session.channel_failure(id)
+                } else {
+                    session.channel_success(id)
+                };
             }
             Some(channel) => &mut channel.late_bytes,
             None => &mut self.stray_bytes,
@@ -227,7 +245,7 @@ impl Handler {
         // A refusal carries no text, and `ssh` shows this message only with -v.
         let notice = plain(&format!("a remote forward is refused: {reason}"));
         session.debug(true, &notice, "")?;
-        if let Some(notices) = self.notices.as_mut().filter(|notices| notices.len() < NOTICES) {
+        if let Some(notices) = self.notices.as_mut().filter(|notices| notices.len() < MAX_NOTICES) {
             notices.push(notice);
         }
         Ok(None)
@@ -235,7 +253,7 @@ impl Handler {
 }
 
 async fn listen(user: &User, reverse: &Arc<Reverse>, forward: Forward) -> Result<u16, String> {
-    let permit = reverse.admit_listener()?;
+    let permit = reverse.admit_listener().map_err(|refusal| refusal.to_string())?;
     let client = user.login.boxes.client();
     let opened = user.in_selected_box(|sandbox| {
         let target = Target { client: client.clone(), sandbox: reference(&sandbox) };
@@ -249,7 +267,7 @@ async fn listen(user: &User, reverse: &Arc<Reverse>, forward: Forward) -> Result
 }
 
 fn port_forward(address: &str, port: u32) -> Option<Forward> {
-    let port = u16::try_from(port).ok().filter(|_| address.len() <= ADDRESS_BYTES)?;
+    let port = u16::try_from(port).ok().filter(|_| address.len() <= MAX_ADDRESS_BYTES)?;
     Some(Forward::Port { address: address.to_owned(), port })
 }
 
@@ -280,40 +298,40 @@ impl russh::server::Handler for Handler {
 
     async fn auth_publickey_offered(&mut self, user: &str, offer: PublicKeyOffer<'_>) -> Result<Auth, Error> {
         self.offers.push(offer.public_key.fingerprint(HashAlg::Sha256).to_string());
-        if self.offers.len() > ATTEMPTS {
+        if self.offers.len() > MAX_LOGIN_ATTEMPTS {
             return Err(Error::NoAuthMethod);
         }
-        let Some(public_key) = acceptable(offer.public_key, offer.algorithm) else {
+        let Some(public_key) = acceptable_key(offer.public_key, offer.algorithm) else {
             return Ok(Auth::reject());
         };
         let registration = Box::pin(self.logins.look_up(&public_key, user)).await;
         if matches!(registration, Ok(Registration::Denied)) {
             return Ok(Auth::reject());
         }
-        self.offered = Some((public_key, registration));
+        self.offered = Some(OfferedKey { public_key, registration });
         Ok(Auth::Accept)
     }
 
     async fn auth_publickey(&mut self, user_name: &str, key: VerifiedPublicKey<'_>) -> Result<Auth, Error> {
-        let signer = acceptable(key.public_key, key.algorithm);
-        let offered = self.offered.take().filter(|(offered, _)| Some(offered) == signer.as_ref());
-        let Some((public_key, registration)) = offered else { return Ok(Auth::reject()) };
+        let signer = acceptable_key(key.public_key, key.algorithm);
+        let offered = self.offered.take().filter(|offered| Some(&offered.public_key) == signer.as_ref());
+        let Some(OfferedKey { public_key, registration }) = offered else { return Ok(Auth::reject()) };
         match self.log_in(user_name, public_key, registration).await {
             Ok(user) => self.user = Some(Arc::new(user)),
-            Err(refusal) => self.refusal = Some(refusal),
+            Err(refusal) => self.refusal = Some(refusal.to_string()),
         }
         Ok(Auth::Accept)
     }
 
     async fn auth_succeeded(&mut self, session: &mut Session) -> Result<(), Error> {
-        let (Some(user), Some(logged_in)) = (&self.user, self.logged_in.take()) else {
-            return session.disconnect(
-                Disconnect::ByApplication,
-                &plain(self.refusal.as_deref().unwrap_or_default()),
-                "",
-            );
-        };
-        logged_in.send(Arc::clone(user)).map_err(|_| Error::Disconnect)
+        let logged_in = self.logged_in.take();
+        if let Some(user) = &self.user
+            && let Some(logged_in) = logged_in
+        {
+            return logged_in.send(Arc::clone(user)).map_err(|_| Error::Disconnect);
+        }
+        let refusal = plain(self.refusal.as_deref().unwrap_or_default());
+        session.disconnect(Disconnect::ByApplication, &refusal, "")
     }
 
     async fn channel_open_session(
@@ -336,6 +354,7 @@ impl russh::server::Handler for Handler {
             addresses: Addresses { remote: self.remote, local: self.local },
             reader_gone: self.readers.add(channel.id(), session),
             reverse: self.reverse(session)?,
+            // Only the first session prints them.
             notices: self.notices.take().unwrap_or_default(),
         };
         reply.accept().await;
@@ -411,10 +430,14 @@ impl russh::server::Handler for Handler {
 
     fn adjust_window(&mut self, _: ChannelId, _: u32) -> u32 {
         let reverse_channels = self.reverse.as_ref().map_or(0, |reverse| reverse.open_channels());
-        if self.open_channels() + reverse_channels > WIDE_CHANNELS {
+        if self.open_channels() + reverse_channels > MAX_WIDE_CHANNELS {
             return WINDOW_BYTES;
         }
-        self.wide = self.wide.take().or_else(|| self.logins.widen(&self.user.as_ref()?.login));
+        if self.wide.is_none()
+            && let Some(user) = &self.user
+        {
+            self.wide = self.logins.widen(&user.login);
+        }
         if self.wide.is_some() { WIDE_WINDOW_BYTES } else { WINDOW_BYTES }
     }
 
@@ -438,7 +461,7 @@ impl russh::server::Handler for Handler {
         _: &[(Pty, u32)],
         session: &mut Session,
     ) -> Result<(), Error> {
-        self.reply(id, term.len(), false, true, session)
+        self.reply(id, term.len(), RequestEffect::Prepares, session)
     }
 
     async fn env_request(
@@ -448,7 +471,7 @@ impl russh::server::Handler for Handler {
         value: &str,
         session: &mut Session,
     ) -> Result<(), Error> {
-        self.reply(id, name.len() + value.len(), false, true, session)
+        self.reply(id, name.len() + value.len(), RequestEffect::Prepares, session)
     }
 
     async fn x11_request(
@@ -460,15 +483,15 @@ impl russh::server::Handler for Handler {
         _: u32,
         session: &mut Session,
     ) -> Result<(), Error> {
-        self.reply(id, protocol.len() + cookie.len(), false, false, session)
+        self.reply(id, protocol.len() + cookie.len(), RequestEffect::Unsupported, session)
     }
 
     async fn shell_request(&mut self, id: ChannelId, session: &mut Session) -> Result<(), Error> {
-        self.reply(id, 0, true, true, session)
+        self.reply(id, 0, RequestEffect::Starts, session)
     }
 
     async fn exec_request(&mut self, id: ChannelId, line: &[u8], session: &mut Session) -> Result<(), Error> {
-        self.reply(id, line.len(), true, true, session)
+        self.reply(id, line.len(), RequestEffect::Starts, session)
     }
 
     async fn subsystem_request(
@@ -477,7 +500,8 @@ impl russh::server::Handler for Handler {
         name: &str,
         session: &mut Session,
     ) -> Result<(), Error> {
-        self.reply(id, name.len(), name == "sftp", name == "sftp", session)
+        let effect = if name == "sftp" { RequestEffect::Starts } else { RequestEffect::Unsupported };
+        self.reply(id, name.len(), effect, session)
     }
 
     async fn window_change_request(
@@ -494,8 +518,8 @@ impl russh::server::Handler for Handler {
 
     async fn signal(&mut self, id: ChannelId, signal: Sig, session: &mut Session) -> Result<(), Error> {
         match signal {
-            Sig::Custom(name) if name.len() > SIGNAL_BYTES => {
-                self.reply(id, name.len(), false, false, session)
+            Sig::Custom(name) if name.len() > MAX_SIGNAL_BYTES => {
+                self.reply(id, name.len(), RequestEffect::Unsupported, session)
             }
             _ => session.channel_success(id),
         }

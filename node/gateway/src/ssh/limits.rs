@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 /// The most addresses that a [`Rate`] remembers.
-const ADDRESSES: usize = 65_536;
+const MAX_ADDRESSES: usize = 65_536;
 
 /// Admits `count` events of each address at once, and as many again in each period.
 pub(super) struct Rate {
@@ -38,13 +38,14 @@ impl Rate {
     }
 
     fn update(&self, address: IpAddr, change: impl FnOnce(Duration) -> Option<Duration>) -> bool {
-        let (mut refilled, now) = (self.refilled.lock(), Instant::now());
+        let mut refilled = self.refilled.lock();
+        let now = Instant::now();
         let used = refilled.get(&address).map_or(Duration::ZERO, |time| time.saturating_duration_since(now));
         let Some(used) = change(used) else { return false };
-        if refilled.len() >= ADDRESSES {
+        if refilled.len() >= MAX_ADDRESSES {
             // Forget the lighter users. Freeing half of the table makes this rare.
             let mut times: Vec<_> = refilled.values().copied().collect();
-            let median = *times.select_nth_unstable(ADDRESSES / 2).1;
+            let median = *times.select_nth_unstable(MAX_ADDRESSES / 2).1;
             refilled.retain(|_, time| *time > median);
         }
         refilled.insert(address, now + used);
@@ -56,10 +57,10 @@ impl Rate {
 pub(super) struct Slots<K> {
     per_owner: usize,
     total: usize,
-    open: Arc<Mutex<Open<K>>>,
+    counts: Arc<Mutex<Counts<K>>>,
 }
 
-struct Open<K> {
+struct Counts<K> {
     total: usize,
     by_owner: HashMap<K, usize>,
 }
@@ -67,33 +68,34 @@ struct Open<K> {
 /// Counted until it is dropped.
 pub(super) struct Slot<K: Eq + Hash> {
     owner: K,
-    open: Arc<Mutex<Open<K>>>,
+    counts: Arc<Mutex<Counts<K>>>,
 }
 
 impl<K: Clone + Eq + Hash> Slots<K> {
     pub(super) fn new(per_owner: usize, total: usize) -> Self {
-        Self { per_owner, total, open: Arc::new(Mutex::new(Open { total: 0, by_owner: HashMap::new() })) }
+        Self { per_owner, total, counts: Arc::new(Mutex::new(Counts { total: 0, by_owner: HashMap::new() })) }
     }
 
     /// `None`: a limit is reached.
     pub(super) fn take(&self, owner: K) -> Option<Slot<K>> {
-        let mut open = self.open.lock();
-        if open.total >= self.total || open.by_owner.get(&owner).is_some_and(|own| *own >= self.per_owner) {
+        let mut counts = self.counts.lock();
+        if counts.total >= self.total || counts.by_owner.get(&owner).is_some_and(|own| *own >= self.per_owner)
+        {
             return None;
         }
-        open.total += 1;
-        *open.by_owner.entry(owner.clone()).or_default() += 1;
-        Some(Slot { owner, open: Arc::clone(&self.open) })
+        counts.total += 1;
+        *counts.by_owner.entry(owner.clone()).or_default() += 1;
+        Some(Slot { owner, counts: Arc::clone(&self.counts) })
     }
 }
 
 impl<K: Eq + Hash> Drop for Slot<K> {
     fn drop(&mut self) {
-        let mut open = self.open.lock();
-        open.total -= 1;
-        match open.by_owner.get_mut(&self.owner) {
+        let mut counts = self.counts.lock();
+        counts.total -= 1;
+        match counts.by_owner.get_mut(&self.owner) {
             Some(own) if *own > 1 => *own -= 1,
-            _ => drop(open.by_owner.remove(&self.owner)),
+            _ => drop(counts.by_owner.remove(&self.owner)),
         }
     }
 }
@@ -118,8 +120,8 @@ mod tests {
         rate.charge(address(2), 2);
         assert_eq!((admitted(1), admitted(2)), (3, 1));
 
-        assert!((3..2 * ADDRESSES).all(|number| rate.admit(address(number))));
-        assert!(rate.refilled.lock().len() <= ADDRESSES);
+        assert!((3..2 * MAX_ADDRESSES).all(|number| rate.admit(address(number))));
+        assert!(rate.refilled.lock().len() <= MAX_ADDRESSES);
         assert_eq!(admitted(1), 0);
     }
 
@@ -131,6 +133,6 @@ mod tests {
         taken[0] = None;
         assert!(slots.take('a').is_some());
         drop(taken);
-        assert!(slots.open.lock().by_owner.is_empty());
+        assert!(slots.counts.lock().by_owner.is_empty());
     }
 }

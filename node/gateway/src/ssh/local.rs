@@ -5,10 +5,11 @@ use russh::{Channel, ChannelOpenFailure};
 use sandkeeper_client::{Client, ClientError, PortReader, PortWriter, Reason, v1};
 use tokio_util::sync::CancellationToken;
 
-use super::boxes::{BoxError, reference};
+use super::boxes::BoxError;
 use super::channels;
 use super::messages::plain;
 use super::user::User;
+use crate::gateway::reference;
 
 /// The codes of RFC 4254 for a channel that is not opened.
 const PROHIBITED: u32 = 1;

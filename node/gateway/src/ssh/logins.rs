@@ -5,12 +5,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use russh::keys::{Algorithm, PublicKey};
-use sandkeeper_client::{Client, ClientError, Code, v1};
-use sandkeeper_transport::shares::{Claim, Permit, Pool};
+use sandkeeper_client::{Client, ClientError, Code, ConfigError, v1};
+use sandkeeper_transport::shares::{Claim, Full, Permit, Pool};
 use tokio::time::sleep;
 
 use super::boxes::{Boxes, describe};
-use super::commands::namespace_of_user;
+use super::commands::{UsageError, namespace_of_user};
 use super::config::SshConfig;
 use super::limits::{Rate, Slot, Slots};
 use crate::cache::Cache;
@@ -18,13 +18,13 @@ use crate::gateway::Gateway;
 use crate::server::client_of;
 
 /// The most connections that have not logged in yet, from one address and in total.
-const HANDSHAKES_PER_ADDRESS: usize = 64;
-const HANDSHAKES: usize = 1_024;
+const MAX_HANDSHAKES_PER_ADDRESS: usize = 64;
+const MAX_HANDSHAKES: usize = 1_024;
 /// One key may hold one in this many of the connections.
 const KEY_SHARE: usize = 64;
 /// The most connections with a wide window for their input.
 const WIDE_CONNECTIONS: usize = 128;
-const RAISE: &str = "raise `ssh_max_connections` on the gateway";
+const RAISE_LIMIT: &str = "raise `ssh_max_connections` on the gateway";
 /// A connection that fails to log in counts as this many logins.
 const FAILURE_COST: u32 = 10;
 /// How often the key of an open connection is checked, so that the connection ends within 5 s of the key.
@@ -57,15 +57,40 @@ pub(super) enum Registration {
     Denied,
 }
 
+/// Why a key whose signature was verified cannot log in. The text is for its user.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum LoginRefusal {
+    #[error(transparent)]
+    UserName(#[from] UsageError),
+    #[error("your key is not registered")]
+    NotRegistered,
+    #[error("the gateway cannot check your key now; try again later")]
+    LookupFailed,
+    #[error(
+        "too many new keys have signed up from your address; try again later, or raise `ssh_signup_rate` on the gateway"
+    )]
+    SignupRate,
+    /// With the cluster's error, as [`describe`] words it.
+    #[error("cannot sign up: {0}")]
+    SignupFailed(String),
+    #[error("too many connections (at most {per_key} for each key); close some, or {RAISE_LIMIT}")]
+    KeyLimit { per_key: usize },
+    #[error(transparent)]
+    Full(#[from] Full),
+    #[error(transparent)]
+    Client(#[from] ConfigError),
+}
+
 /// A connection's verified key.
 pub(super) struct Login {
     pub(super) boxes: Boxes,
     public_key: String,
-    _held: (Slot<String>, Permit),
+    _key_slot: Slot<String>,
+    _connection: Permit,
 }
 
 /// The key in the format of a public key file. `None`: the signature algorithm is too weak.
-pub(super) fn acceptable(key: &PublicKey, algorithm: &Algorithm) -> Option<String> {
+pub(super) fn acceptable_key(key: &PublicKey, algorithm: &Algorithm) -> Option<String> {
     let is_weak = matches!(algorithm, Algorithm::Dsa | Algorithm::Rsa { hash: None });
     key.to_openssh().ok().filter(|_| !is_weak)
 }
@@ -78,11 +103,11 @@ impl Logins {
             gateway,
             login_rate: Rate::new(config.login_rate, Duration::from_mins(1)),
             signup_rate: Rate::new(config.signup_rate, Duration::from_hours(1)),
-            handshakes: Slots::new(HANDSHAKES_PER_ADDRESS, HANDSHAKES),
+            handshakes: Slots::new(MAX_HANDSHAKES_PER_ADDRESS, MAX_HANDSHAKES),
             per_key,
             keys: Slots::new(per_key, usize::MAX),
-            connections: Pool::new(size, "SSH connections of this gateway", RAISE),
-            channels: Pool::new(size, "SSH channels of this gateway", RAISE),
+            connections: Pool::new(size, "SSH connections of this gateway", RAISE_LIMIT),
+            channels: Pool::new(size, "SSH channels of this gateway", RAISE_LIMIT),
             wide: Pool::new(WIDE_CONNECTIONS, "wide windows", ""),
             rechecks: Cache::new(RECHECK_INTERVAL / 2),
             config: Arc::new(config),
@@ -96,7 +121,8 @@ impl Logins {
     /// Admits a new connection. The error is for its user.
     pub(super) fn admit(&self, remote: SocketAddr) -> Result<Slot<IpAddr>, &'static str> {
         let address = client_of(remote);
-        if !self.login_rate.admit(address) {
+        let is_within_rate = self.login_rate.admit(address);
+        if !is_within_rate {
             return Err(
                 "too many logins from your address; try again in a minute, or raise `ssh_login_rate` on the gateway",
             );
@@ -105,17 +131,20 @@ impl Logins {
     }
 
     pub(super) fn count_failure(&self, remote: SocketAddr) {
+        // `admit` has counted one already.
         self.login_rate.charge(client_of(remote), FAILURE_COST - 1);
     }
 
     /// Looks a key up. This changes nothing, so it needs no signature.
     ///
     /// Anybody may have registered an unverified key. It counts only if the user name names its namespace, so that its
-    /// owner never enters a stranger's box by accident, and the client goes on to its next key.
+    /// owner never enters somebody else's box by accident, and the client goes on to its next key.
     pub(super) async fn look_up(&self, public_key: &str, user: &str) -> Result<Registration, ClientError> {
-        let named = namespace_of_user(user);
-        Ok(match (self.resolve(self.gateway.own_client(), public_key).await?, named) {
-            (Registration::Known(key), Some(named)) if key.namespace == named => Registration::Known(key),
+        let named_namespace = namespace_of_user(user);
+        Ok(match (self.resolve(self.gateway.own_client(), public_key).await?, named_namespace) {
+            (Registration::Known(key), Some(named_namespace)) if key.namespace == named_namespace => {
+                Registration::Known(key)
+            }
             (_, Some(_)) => Registration::Denied,
             (Registration::Known(key), None) if key.unverified => {
                 // SSH cannot tell the client why a key is refused.
@@ -142,44 +171,46 @@ impl Logins {
         }
     }
 
-    /// Registers a key whose signature was verified. The error is for its user.
-    pub(super) async fn sign_up(&self, public_key: &str, remote: SocketAddr) -> Result<v1::SshKey, String> {
-        if !self.signup_rate.admit(client_of(remote)) {
-            return Err("too many new keys have signed up from your address; try again later, or raise `ssh_signup_rate` on the gateway".to_owned());
+    /// Registers a key whose signature was verified.
+    pub(super) async fn sign_up(
+        &self,
+        public_key: &str,
+        remote: SocketAddr,
+    ) -> Result<v1::SshKey, LoginRefusal> {
+        let is_within_rate = self.signup_rate.admit(client_of(remote));
+        if !is_within_rate {
+            return Err(LoginRefusal::SignupRate);
         }
         let request =
             v1::SignUpSshKeyRequest { public_key: public_key.to_owned(), limits: self.config.signup_quota };
         let response = self.gateway.own_client().sign_up_ssh_key(request).await;
-        Ok(response.map_err(|error| format!("cannot sign up: {}", describe(&error)))?.key.unwrap_or_default())
+        Ok(response.map_err(|error| LoginRefusal::SignupFailed(describe(&error)))?.key.unwrap_or_default())
     }
 
-    /// Logs in a key whose signature was verified. The error is for its user.
+    /// Logs in a key whose signature was verified.
     pub(super) fn log_in(
         &self,
         key: v1::SshKey,
         public_key: String,
         remote: SocketAddr,
-    ) -> Result<Login, String> {
-        let slot = self.keys.take(key.id.clone()).ok_or_else(|| {
-            format!("too many connections (at most {} for each key); close some, or {RAISE}", self.per_key)
-        })?;
-        let permit =
-            self.connections.take(&Claim::namespace(&key.namespace)).map_err(|full| full.to_string())?;
+    ) -> Result<Login, LoginRefusal> {
+        let slot = self.keys.take(key.id.clone()).ok_or(LoginRefusal::KeyLimit { per_key: self.per_key })?;
+        let permit = self.connections.take(&Claim::namespace(&key.namespace))?;
         let client = self.gateway.own_client().with_acting_grants(key.grants());
         let client = client
             .with_interface("ssh", Some(remote))
-            .acting_for(&key.namespace, &format!("ssh:{}", key.id))
-            .map_err(|error| error.to_string())?;
+            .acting_for(&key.namespace, &format!("ssh:{}", key.id))?;
         Ok(Login {
             boxes: Boxes::new(client, key, Arc::clone(&self.config)),
             public_key,
-            _held: (slot, permit),
+            _key_slot: slot,
+            _connection: permit,
         })
     }
 
-    /// Counts a channel. The error is for its user.
-    pub(super) fn admit_channel(&self, login: &Login) -> Result<Permit, String> {
-        self.channels.take(&Claim::namespace(&login.boxes.key().namespace)).map_err(|full| full.to_string())
+    /// Counts a channel.
+    pub(super) fn admit_channel(&self, login: &Login) -> Result<Permit, Full> {
+        self.channels.take(&Claim::namespace(&login.boxes.key().namespace))
     }
 
     /// The permit for a wide window, if one is free.

@@ -1,6 +1,7 @@
 //! Makes the cluster's errors safe to show to a user.
 
-use sandkeeper_client::{ClientError, text};
+use sandkeeper_client::ClientError;
+use sandkeeper_redaction::text;
 
 /// An error without the addresses of control nodes.
 pub(super) fn describe(error: &ClientError) -> String {

@@ -34,7 +34,7 @@ use crate::gateway::Gateway;
 use crate::telemetry::metrics::SshLogin;
 
 /// The most refused connections that are being sent a reason. Further ones are closed without a message.
-const REFUSALS: usize = 128;
+const MAX_REFUSALS: usize = 128;
 /// The pause after a failed accept. The usual cause, a lack of file descriptors, lasts a while.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 /// How often the cluster's host key is read, because securing a cluster replaces it, and the pause after a failure.
@@ -96,7 +96,8 @@ async fn follow_host_key(gateway: &Gateway, from_file: Option<HostKey>, protocol
         }
     };
     if let Some(key) = from_file {
-        return publish(key);
+        publish(key);
+        return;
     }
     loop {
         let response = Box::pin(gateway.own_client().get_ssh_host_key()).await;
@@ -112,7 +113,7 @@ async fn follow_host_key(gateway: &Gateway, from_file: Option<HostKey>, protocol
 
 async fn accept(listener: TcpListener, logins: &Arc<Logins>, mut protocol: watch::Receiver<Protocol>) {
     let tasks = logins.gateway().tasks();
-    let refusals = Arc::new(Semaphore::new(REFUSALS));
+    let refusals = Arc::new(Semaphore::new(MAX_REFUSALS));
     let mut incoming = sandkeeper_transport::incoming(listener);
     while let Some(accepted) = incoming.next().await {
         let stream = match accepted {
@@ -123,8 +124,10 @@ async fn accept(listener: TcpListener, logins: &Arc<Logins>, mut protocol: watch
                 continue;
             }
         };
+        // No handshake is possible before the host key is known.
         let current = protocol.wait_for(Option::is_some).await.ok().and_then(|current| current.clone());
-        let (Some(current), Ok(remote)) = (current, stream.peer_addr()) else { continue };
+        let Some(current) = current else { continue };
+        let Ok(remote) = stream.peer_addr() else { continue };
         match logins.admit(remote) {
             Ok(handshake) => {
                 tasks.spawn(connection::serve(Arc::clone(logins), current, stream, remote, handshake));

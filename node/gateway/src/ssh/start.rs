@@ -4,17 +4,19 @@
 //! and with the idle timeout: one change succeeds, and the others reread the sandbox.
 
 use std::convert::Infallible;
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::Duration;
 
 use sandkeeper_client::lifetime::home_deletion_time;
 use sandkeeper_client::v1::Phase;
 use sandkeeper_client::{ClientError, Code, v1};
+use sandkeeper_system::unix_time;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::awake::{Awake, touch};
-use super::boxes::{BoxError, Boxes, describe, reference};
+use super::boxes::{BoxError, Boxes, describe};
 use super::channels::Output;
 use super::commands::BoxName;
+use crate::gateway::reference;
 
 /// How long a login waits for its box.
 const START_TIMEOUT: Duration = Duration::from_mins(5);
@@ -81,9 +83,10 @@ impl Start<'_> {
             never = Box::pin(self.show_progress()) => match never {},
         };
         self.awake.hold(&sandbox);
-        if let Some((output, time)) = self.output.zip(home_deletion_time(&sandbox)) {
-            let time =
-                humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_nanos(time.unsigned_abs()));
+        if let Some(output) = self.output
+            && let Some(time) = home_deletion_time(&sandbox)
+        {
+            let time = humantime::format_rfc3339_seconds(unix_time::from_nanos(time));
             report(output, &format!("warning: box {} and its files will be deleted at {time}", self.name))
                 .await;
         }
@@ -118,8 +121,9 @@ impl Start<'_> {
 
     async fn create(&self) -> Result<Option<v1::Sandbox>, BoxError> {
         let created = self.boxes.create(self.name, self.template, START_TIMEOUT).await?;
-        if let (Some(sandbox), Some(output), true) =
-            (&created, self.output, self.boxes.has_unexpected_namespace())
+        if let Some(sandbox) = &created
+            && let Some(output) = self.output
+            && self.boxes.has_unexpected_namespace()
         {
             let name = self.name;
             let namespace = &sandbox.namespace;
@@ -161,7 +165,8 @@ impl Start<'_> {
                 Ok(self.resume(&sandbox).await?)
             }
             Phase::Suspended if !discards_memory => {
-                let resumed = self.resume(&sandbox).await.map_err(|error| self.refused(&sandbox, error))?;
+                let resumed =
+                    self.resume(&sandbox).await.map_err(|error| self.with_cold_advice(&sandbox, error))?;
                 let was_restore = has_memory || sandbox.suspension() == v1::Suspension::Saving;
                 *attempts = Attempts { has_started: true, was_restore };
                 // A save that has begun is completed first.
@@ -208,7 +213,7 @@ impl Start<'_> {
         sandbox: &v1::Sandbox,
         attempts: &mut Attempts,
     ) -> Result<Option<v1::Sandbox>, BoxError> {
-        let started = self.start(sandbox).await.map_err(|error| self.refused(sandbox, error))?;
+        let started = self.start(sandbox).await.map_err(|error| self.with_cold_advice(sandbox, error))?;
         let has_memory = !sandbox.saved_on_machine.is_empty();
         if let Some(output) = self.output.filter(|_| !(has_memory || sandbox.idle_timed_out || self.cold)) {
             let what = match sandbox.phase() {
@@ -249,7 +254,7 @@ impl Start<'_> {
         Ok(self.boxes.client().start(request).await?.sandbox)
     }
 
-    fn refused(&self, sandbox: &v1::Sandbox, error: ClientError) -> BoxError {
+    fn with_cold_advice(&self, sandbox: &v1::Sandbox, error: ClientError) -> BoxError {
         if error.code() != Some(Code::FailedPrecondition) || sandbox.saved_on_machine.is_empty() || self.cold
         {
             return error.into();

@@ -12,23 +12,24 @@ use sandkeeper_client::{ClientError, Reason, v1};
 use tokio::time::sleep;
 
 use super::awake::{Awake, touch};
-use super::boxes::{BoxError, Boxes, reference};
-use super::channels::{Output, Request, Session, Target};
+use super::boxes::{BoxError, Boxes};
+use super::channels::{NewSession, Output, Request, Session, Target};
 use super::commands::{BoxName, Command, HELP};
 use super::logins::Login;
 use super::start::{Start, report};
+use crate::gateway::reference;
 
 /// The exit code for a gateway failure. `ssh` uses the same code for its own errors.
-const FAILED: u32 = 255;
-const USAGE: u32 = 2;
-const INTERRUPTED: u32 = 130;
+const EXIT_FAILED: u32 = 255;
+const EXIT_USAGE: u32 = 2;
+const EXIT_INTERRUPTED: u32 = 130;
 /// How often a box is woken for one channel, and the pause before each repeat.
 const WAKE_ATTEMPTS: u32 = 5;
 const WAKE_PAUSE: Duration = Duration::from_millis(100);
 /// A connection that opens no channel within this time, such as that of `ssh -N`, is for its selected box.
 const FIRST_CHANNEL_WAIT: Duration = Duration::from_millis(250);
-/// How often such a connection looks for a box that does not exist yet.
-const LOOK_INTERVAL: Duration = Duration::from_secs(10);
+/// How often such a connection checks for a box that does not exist yet.
+const BOX_POLL_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The user of one connection.
 pub(super) struct User {
@@ -68,9 +69,10 @@ impl User {
             while !self.has_opened_channel.load(Ordering::Relaxed) {
                 if let Ok(Some(sandbox)) = self.boxes().find(&self.selected).await {
                     let _ = touch(self.boxes().client(), reference(&sandbox)).await;
-                    return self.awake.hold(&sandbox);
+                    self.awake.hold(&sandbox);
+                    return;
                 }
-                sleep(LOOK_INTERVAL).await;
+                sleep(BOX_POLL_INTERVAL).await;
             }
         };
         tokio::join!(self.awake.keep(self.boxes().client()), without_channel).0
@@ -84,13 +86,16 @@ impl User {
     /// Serves a session channel.
     pub(super) async fn session(&self, channel: Channel<Msg>, connection: Handle) {
         self.has_opened_channel.store(true, Ordering::Relaxed);
-        let Some((mut session, request)) = Session::start(channel, connection).await else { return };
+        let Some(NewSession { mut session, request }) = Session::start(channel, connection).await else {
+            return;
+        };
         let output = session.output();
         let command = match &request {
             Request::Command(line) => Command::parse(line),
             Request::Shell | Request::Sftp => Ok(None),
         };
         let outcome = match command {
+            // Everything that is not one of the gateway's commands runs in the selected box.
             Ok(None) => self.enter(&mut session, &self.selected, &request).await,
             Ok(Some(Command::Connect { name, command })) => {
                 if command.is_none() && !session.has_terminal() {
@@ -107,16 +112,17 @@ impl User {
             Ok(Some(Command::Whoami)) => print(&mut session, async { Ok(self.whoami()) }).await,
             Ok(Some(Command::Help)) => print(&mut session, async { Ok(HELP.to_owned()) }).await,
             Err(problem) => {
-                report(&output, &problem).await;
-                Ok(Some(USAGE))
+                report(&output, &problem.to_string()).await;
+                Ok(Some(EXIT_USAGE))
             }
         };
         match outcome {
+            // `Session::run` has closed the channel already.
             Ok(None) => {}
             Ok(Some(code)) => session.exit(code).await,
             Err(error) => {
                 report(&output, &error.to_string()).await;
-                session.exit(FAILED).await;
+                session.exit(EXIT_FAILED).await;
             }
         }
     }
@@ -134,7 +140,7 @@ impl User {
         loop {
             let sandbox = tokio::select! {
                 sandbox = start.run() => sandbox?,
-                () = session.interrupted() => return Ok(Some(INTERRUPTED)),
+                () = session.interrupted() => return Ok(Some(EXIT_INTERRUPTED)),
             };
             let target = Target { client: self.boxes().client().clone(), sandbox: reference(&sandbox) };
             match Box::pin(session.run(&target, request)).await {
@@ -211,7 +217,7 @@ async fn print(
 ) -> Result<Option<u32>, BoxError> {
     let text = tokio::select! {
         text = Box::pin(command) => text?,
-        () = session.interrupted() => return Ok(Some(INTERRUPTED)),
+        () = session.interrupted() => return Ok(Some(EXIT_INTERRUPTED)),
     };
     session.output().stdout(&text).await;
     Ok(Some(0))

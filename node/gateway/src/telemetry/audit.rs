@@ -21,14 +21,20 @@ pub(crate) struct Source {
     interface: &'static str,
     remote: Option<SocketAddr>,
     route: Option<(Method, MatchedPath)>,
-    /// The id and port of the sandbox that the request is addressed to.
-    sandbox: Option<(String, u16)>,
+    /// Where the request is addressed to.
+    sandbox: Option<SandboxPort>,
     identity: OnceLock<Arc<v1::WhoAmIResponse>>,
+}
+
+/// A port of a sandbox.
+pub(crate) struct SandboxPort {
+    pub sandbox_id: String,
+    pub port: u16,
 }
 
 impl Source {
     /// `api` is the name that the metrics have for the request's routes.
-    pub(crate) fn new(api: &'static str, request: &Request, sandbox: Option<(String, u16)>) -> Self {
+    pub(crate) fn new(api: &'static str, request: &Request, sandbox: Option<SandboxPort>) -> Self {
         let interface = match api {
             "rest" if request.headers().get(INTERFACE_HEADER).is_some_and(|name| name == "console") => {
                 "console"
@@ -76,8 +82,8 @@ pub(crate) fn log_refusal(reason: &str, message: &str) {
                 .add_some("remote", source.remote)
                 .add_some("method", route)
                 .add_some("namespace", identity.map(|identity| &identity.namespace))
-                .add_some("sandbox_id", sandbox.map(|(id, _)| id))
-                .add_some("port", sandbox.map(|(_, port)| port))
+                .add_some("sandbox_id", sandbox.map(|sandbox| &sandbox.sandbox_id))
+                .add_some("port", sandbox.map(|sandbox| sandbox.port))
                 .add("reason", reason)
                 .add("detail", message);
         });

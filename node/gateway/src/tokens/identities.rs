@@ -33,7 +33,7 @@ pub(crate) struct Identities {
 }
 
 impl Identities {
-    /// A lookup waits up to `deadline` for its turn.
+    /// A lookup waits up to `deadline` for a permit.
     pub(crate) fn new(deadline: Duration) -> Self {
         Self {
             cache: Cache::new(CACHED_FOR),
@@ -44,7 +44,7 @@ impl Identities {
     }
 
     /// The identity of `token`, which `client` presents.
-    pub(crate) async fn of(&self, token: &str, client: &Client) -> Result<Identity, ApiError> {
+    pub(crate) async fn for_token(&self, token: &str, client: &Client) -> Result<Identity, ApiError> {
         self.look_up(STANDARD.encode(digest(&SHA256, token.as_bytes())), client).await
     }
 
@@ -58,12 +58,12 @@ impl Identities {
         }
     }
 
-    async fn look_up(&self, hash: String, client: &Client) -> Result<Identity, ApiError> {
-        let _turn = self.lookups.turn(self.cache.contains(&hash)).await?;
+    async fn look_up(&self, key: String, client: &Client) -> Result<Identity, ApiError> {
+        let _permit = self.lookups.acquire(self.cache.contains(&key)).await?;
         let read = async { Ok(Arc::new(Box::pin(client.who_am_i()).await?)) };
-        self.cache.get_or(&hash, read).await.inspect_err(|error| {
+        self.cache.get_or(&key, read).await.inspect_err(|error| {
             if error.status == StatusCode::UNAUTHORIZED {
-                self.cache.remove(&hash);
+                self.cache.remove(&key);
             }
         })
     }

@@ -9,9 +9,9 @@ use tokio::time::timeout;
 
 use crate::error::ApiError;
 
-const CONCURRENT: usize = 64;
-/// The most lookups that wait for one of those. A responsive cluster serves them all in a fraction of a second.
-const QUEUE: usize = 4_096;
+const MAX_RUNNING: usize = 64;
+/// The most lookups that wait to run. A responsive cluster serves them all in a fraction of a second.
+const MAX_QUEUED: usize = 4_096;
 
 /// The lookups in progress.
 pub(crate) struct Lookups {
@@ -22,18 +22,18 @@ pub(crate) struct Lookups {
 
 impl Lookups {
     pub(crate) fn new(longest_wait: Duration) -> Self {
-        Self { running: Semaphore::new(CONCURRENT), queue: Semaphore::new(QUEUE), longest_wait }
+        Self { running: Semaphore::new(MAX_RUNNING), queue: Semaphore::new(MAX_QUEUED), longest_wait }
     }
 
     /// Waits for a permit. A lookup with `is_known` needs none, so that a flood of unknown tokens does not delay
     /// established callers.
-    pub(crate) async fn turn(&self, is_known: bool) -> Result<Option<SemaphorePermit<'_>>, ApiError> {
+    pub(crate) async fn acquire(&self, is_known: bool) -> Result<Option<SemaphorePermit<'_>>, ApiError> {
         if is_known {
             return Ok(None);
         }
-        let _place = self.queue.try_acquire().map_err(|_| {
+        let _queued = self.queue.try_acquire().map_err(|_| {
             let message = format!(
-                "the gateway has reached its fixed limit of {QUEUE} waiting lookups of new tokens or sandboxes; try \
+                "the gateway has reached its fixed limit of {MAX_QUEUED} waiting lookups of new tokens or sandboxes; try \
                  again, or add a gateway"
             );
             ApiError::limit(Reason::Overloaded, message)
@@ -57,17 +57,17 @@ mod tests {
     async fn only_unknown_keys_wait_for_a_permit() {
         let lookups = Lookups::new(Duration::from_secs(5));
         let mut turns = Vec::new();
-        for _ in 0..CONCURRENT {
-            turns.push(lookups.turn(false).await.unwrap());
+        for _ in 0..MAX_RUNNING {
+            turns.push(lookups.acquire(false).await.unwrap());
         }
-        assert_eq!(lookups.turn(false).await.unwrap_err().status, 503);
+        assert_eq!(lookups.acquire(false).await.unwrap_err().status, 503);
         let mut waiting: Vec<_> =
-            (0..QUEUE).map(|_| Box::pin(tokio::task::unconstrained(lookups.turn(false)))).collect();
+            (0..MAX_QUEUED).map(|_| Box::pin(tokio::task::unconstrained(lookups.acquire(false)))).collect();
         assert!(waiting.iter_mut().all(|lookup| lookup.now_or_never().is_none()));
-        assert_eq!(lookups.turn(false).now_or_never().unwrap().unwrap_err().status, 429);
+        assert_eq!(lookups.acquire(false).now_or_never().unwrap().unwrap_err().status, 429);
         drop(waiting);
-        assert!(lookups.turn(true).await.is_ok());
+        assert!(lookups.acquire(true).await.is_ok());
         turns.pop();
-        assert!(lookups.turn(false).await.is_ok());
+        assert!(lookups.acquire(false).await.is_ok());
     }
 }

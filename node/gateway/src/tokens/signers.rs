@@ -15,29 +15,36 @@ use crate::error::ApiError;
 
 /// A token is remembered until at least this many others have been used. At most twice as many are kept.
 const REMEMBERED: usize = 8_192;
-/// How long a search waits for its turn.
+/// How long a search waits for the running one.
 const LONGEST_WAIT: Duration = Duration::from_secs(5);
 /// The most requests that wait for a search of the cluster.
-const QUEUE: usize = 256;
+const MAX_QUEUED: usize = 256;
 
 /// The sandbox id of each token.
 type Tokens = HashMap<Arc<str>, Arc<str>>;
 
+#[derive(Clone, Default)]
+struct Generations {
+    newer: Tokens,
+    older: Tokens,
+}
+
+/// The remembered access tokens, and the limits on searches.
 pub(crate) struct Signers {
-    /// The newer and the older tokens.
-    tokens: Mutex<[Tokens; 2]>,
+    tokens: Mutex<Generations>,
     /// Anybody can cause a search, so only one runs at a time.
-    turn: Arc<tokio::sync::Mutex<()>>,
-    /// The same for searches of the cluster, which must not delay those of the remembered tokens.
-    pub cluster_turn: Arc<tokio::sync::Mutex<()>>,
-    /// The requests that wait for that turn, with a share for each client address.
+    lock: Arc<tokio::sync::Mutex<()>>,
+    /// Lets one search of the cluster run at a time. It is a lock of its own, so that those do not delay searches of the
+    /// remembered tokens.
+    pub cluster_lock: Arc<tokio::sync::Mutex<()>>,
+    /// The requests that wait for that lock, with a share for each client address.
     pub cluster_queue: Pool,
 }
 
 impl Default for Signers {
     fn default() -> Self {
-        let cluster_queue = Pool::new(QUEUE, "searches", "");
-        Self { tokens: Mutex::default(), turn: Arc::default(), cluster_turn: Arc::default(), cluster_queue }
+        let cluster_queue = Pool::new(MAX_QUEUED, "searches", "");
+        Self { tokens: Mutex::default(), lock: Arc::default(), cluster_lock: Arc::default(), cluster_queue }
     }
 }
 
@@ -49,7 +56,7 @@ pub(crate) fn overloaded() -> ApiError {
 impl Signers {
     /// `token` must be valid for the sandbox.
     pub(crate) fn remember(&self, sandbox_id: &str, token: &str) {
-        let [newer, older] = &mut *self.tokens.lock();
+        let Generations { newer, older } = &mut *self.tokens.lock();
         if !newer.contains_key(token) {
             if newer.len() >= REMEMBERED {
                 *older = std::mem::take(newer);
@@ -63,12 +70,12 @@ impl Signers {
         &self,
         matches: impl Fn(&str) -> bool + Send + 'static,
     ) -> Result<Option<String>, ApiError> {
-        let turn =
-            timeout(LONGEST_WAIT, Arc::clone(&self.turn).lock_owned()).await.map_err(|_| overloaded())?;
-        let tokens = self.tokens.lock().clone();
+        let guard =
+            timeout(LONGEST_WAIT, Arc::clone(&self.lock).lock_owned()).await.map_err(|_| overloaded())?;
+        let Generations { newer, older } = self.tokens.lock().clone();
         let search = move || {
-            let _turn = turn;
-            tokens.iter().flatten().find(|(token, _)| matches(token)).map(|(_, id)| id.to_string())
+            let _guard = guard;
+            newer.iter().chain(&older).find(|(token, _)| matches(token)).map(|(_, id)| id.to_string())
         };
         Ok(try_blocking(search).await.ok().flatten())
     }

@@ -8,7 +8,8 @@ use aws_lc_rs::hmac;
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use sandkeeper_client::v1;
-use sandkeeper_pki::gateway_token::{Claims, SANDBOX_PREFIX, grant_bits};
+use sandkeeper_pki::gateway_token::{Claims, grant_bits};
+use sandkeeper_vocabulary::tokens::{BUILD_FILES_PREFIX, PREVIEW_PREFIX, SANDBOX_PREFIX, VOLUME_PREFIX};
 
 /// The position of a grant is its bit in [`Issuer`]. Issued tokens depend on it.
 const GRANTS: [v1::Grant; 4] =
@@ -68,9 +69,9 @@ impl Purpose {
     fn prefix(self) -> &'static str {
         match self {
             Self::Sandbox => SANDBOX_PREFIX,
-            Self::Preview => "skp_",
-            Self::Volume => "skv_",
-            Self::BuildFiles => "skf_",
+            Self::Preview => PREVIEW_PREFIX,
+            Self::Volume => VOLUME_PREFIX,
+            Self::BuildFiles => BUILD_FILES_PREFIX,
         }
     }
 }
@@ -93,7 +94,7 @@ impl SigningKey {
         Self { key: hmac::Key::new(hmac::HMAC_SHA256, bytes), bytes: bytes.into() }
     }
 
-    /// They do not reveal the secret.
+    /// The bytes of the key. They do not reveal the secret that it was derived from.
     pub(crate) fn bytes(&self) -> &[u8] {
         &self.bytes
     }

@@ -16,14 +16,25 @@ use super::upload::{Content, discard};
 use crate::error::ApiError;
 use crate::gateway::Gateway;
 
+/// Whether the text is `sha256:` and 64 hexadecimal digits in lower case.
+pub(crate) fn is_blob_digest(text: &str) -> bool {
+    let digits = text.strip_prefix("sha256:").unwrap_or_default();
+    digits.len() == 64 && digits.bytes().all(|digit| matches!(digit, b'0'..=b'9' | b'a'..=b'f'))
+}
+
 /// Stores all of `content` as a blob. After an error, it stores nothing and discards the rest.
 pub(crate) async fn upload_blob(
     client: &Client,
     start: v1::UploadBlobStart,
     content: &mut Content,
 ) -> Result<v1::Blob, ApiError> {
+    // The client takes a stream of I/O errors, so the error for the caller is kept here.
     let mut cause = None;
-    let data = content.by_ref().map_err(|error| io::Error::other(cause.insert(error).message.clone()));
+    let data = content.by_ref().map_err(|error| {
+        let message = error.message.clone();
+        cause = Some(error);
+        io::Error::other(message)
+    });
     let uploaded = client.upload_blob(start, data.boxed()).await;
     if matches!(uploaded, Err(UploadError::Client(_))) {
         discard(content).await;

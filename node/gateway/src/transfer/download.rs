@@ -61,6 +61,7 @@ pub(crate) async fn download(
     let length = if is_whole {
         Some(first.len() as u64)
     } else {
+        // A size below what was read is not the file's true size.
         Some(size).filter(|size| *size >= first.len() as u64)
     };
     let encoder = asks_for_gzip(headers).then(|| GzEncoder::new(Vec::new(), Compression::fast()));

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use sandkeeper_client::Reason;
 
-pub(crate) use self::blob::{download_blob, upload_blob};
+pub(crate) use self::blob::{download_blob, is_blob_digest, upload_blob};
 pub(crate) use self::download::{OPAQUE, download};
 pub(crate) use self::range::{download_part, has_range, requested_range, unsatisfiable};
 pub(crate) use self::unbuffered::UNBUFFERED;

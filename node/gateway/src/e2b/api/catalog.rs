@@ -11,17 +11,13 @@ use axum::body::Bytes;
 use prost::Message;
 use sandkeeper_client::{ClientError, Reason, v1};
 
-use super::sandbox::TEMPLATE_LABEL;
+use super::label;
 use super::template_name::{TemplateName, is_word};
 use crate::builtin;
 use crate::builtin::provision::with_workload;
 use crate::error::ApiError;
 use crate::request::auth::Caller;
 
-/// The ID of the build that made a template's image.
-pub(super) const BUILD_LABEL: &str = "sandkeeper/template-build";
-/// The tags, separated by commas, of all templates that got this specification. Each template's name tells its own.
-pub(super) const TAGS_LABEL: &str = "sandkeeper/template-tags";
 /// The cluster's limit for a request.
 const MAX_RECORD_BYTES: u64 = 1024 * 1024;
 
@@ -36,13 +32,12 @@ pub(super) struct Tagged {
 impl From<v1::Template> for Tagged {
     fn from(template: v1::Template) -> Self {
         let built = template.spec.as_ref().and_then(|spec| {
-            let name = spec.labels.get(TEMPLATE_LABEL)?;
-            let tags = spec.labels.get(TAGS_LABEL)?;
-            let mut names = tags.split(',').map(|tag| TemplateName::tagged(name, tag));
-            Some((
-                names.find(|name| name.template() == template.name)?,
-                spec.labels.get(BUILD_LABEL).cloned(),
-            ))
+            let name = label::TEMPLATE.get(&spec.labels)?;
+            let tags = label::TEMPLATE_TAGS.get(&spec.labels)?;
+            // One build may have made several templates, so the label can have the tags of others too.
+            let mut names = tags.iter().map(|tag| TemplateName::tagged(&name, tag));
+            let own_name = names.find(|name| name.template() == template.name)?;
+            Some((own_name, label::TEMPLATE_BUILD.get(&spec.labels)))
         });
         let (name, build_id) =
             built.unwrap_or_else(|| (TemplateName { name: template.name.clone(), tag: None }, None));
@@ -138,7 +133,7 @@ pub(super) async fn get(caller: &Caller, template: &str) -> Result<Option<Tagged
 
 /// All tags of a name.
 pub(super) async fn tags(caller: &Caller, name: &str) -> Result<Vec<Tagged>, ClientError> {
-    let mut tags = list(caller, named(name)).await?;
+    let mut tags = list(caller, name_labels(name)).await?;
     tags.retain(|tagged| tagged.name.name == name);
     if !tags.iter().any(|tagged| tagged.name.has_default_tag()) {
         let default = TemplateName { name: name.to_owned(), tag: None };
@@ -148,8 +143,8 @@ pub(super) async fn tags(caller: &Caller, name: &str) -> Result<Vec<Tagged>, Cli
 }
 
 /// The label that the templates and builds of a name have.
-pub(super) fn named(name: &str) -> BTreeMap<String, String> {
-    BTreeMap::from([(TEMPLATE_LABEL.to_owned(), name.to_owned())])
+pub(super) fn name_labels(name: &str) -> BTreeMap<String, String> {
+    BTreeMap::from([(label::TEMPLATE.name.to_owned(), name.to_owned())])
 }
 
 async fn list(caller: &Caller, labels: BTreeMap<String, String>) -> Result<Vec<Tagged>, ClientError> {
@@ -170,16 +165,23 @@ pub(super) async fn spec(caller: &Caller, name: &TemplateName) -> Result<v1::Cre
     if let Some(tagged) = find(caller, name).await? {
         return Ok(tagged.spec());
     }
-    let (current, built) =
-        replaced_build(caller, name).await?.ok_or_else(|| missing(caller, &name.to_string()))?;
-    Ok(with_workload(current.spec(), built))
+    let replaced = replaced_build(caller, name).await?.ok_or_else(|| missing(caller, &name.to_string()))?;
+    Ok(with_workload(replaced.current.spec(), replaced.spec))
 }
 
-/// For `NAME:BUILD` after its tags have moved on: a template that it was built for, and the specification of that time.
+/// A build whose tags have moved on to later builds.
+pub(super) struct ReplacedBuild {
+    /// A template that it was built for, as that is now.
+    pub current: Tagged,
+    /// The specification at the time of the build.
+    pub spec: v1::CreateSandboxRequest,
+}
+
+/// Finds the build of `NAME:BUILD`, if its record and its image still exist.
 pub(super) async fn replaced_build(
     caller: &Caller,
     name: &TemplateName,
-) -> Result<Option<(Tagged, v1::CreateSandboxRequest)>, ClientError> {
+) -> Result<Option<ReplacedBuild>, ClientError> {
     let Some(id) = name.build_id() else { return Ok(None) };
     let tags = tags(caller, &name.name).await?;
     if tags.is_empty() {
@@ -187,7 +189,9 @@ pub(super) async fn replaced_build(
     }
     let found = caller.client.get_build(build_ref(caller, id), v1::ReadOptions::default()).await;
     let build = unless(Reason::BuildNotFound, found)?.and_then(|found| found.build).unwrap_or_default();
-    if build.status() != v1::BuildStatus::Succeeded || build.labels.get(TEMPLATE_LABEL) != Some(&name.name) {
+    if build.status() != v1::BuildStatus::Succeeded
+        || label::TEMPLATE.get(&build.labels).as_ref() != Some(&name.name)
+    {
         return Ok(None);
     }
     let Some(current) = tags.into_iter().find(|tagged| build.templates.contains(&tagged.template.name))
@@ -196,14 +200,16 @@ pub(super) async fn replaced_build(
     };
     let image = format!("{}@{}", name.template(), build.digest);
     let target = v1::ImageRef { namespace: build.namespace, name: image.clone() };
-    if unless(Reason::ImageNotFound, caller.client.get_image(target, v1::ReadOptions::default()).await)?
-        .is_none()
-    {
+    let found_image = caller.client.get_image(target, v1::ReadOptions::default()).await;
+    if unless(Reason::ImageNotFound, found_image)?.is_none() {
         return Ok(None);
     }
+    // The specification of that time survives only in the request that started the build.
     let request =
         v1::StartBuildRequest::decode(read_record(caller, build.request).await?).unwrap_or_default();
-    Ok(request.template_spec.map(|spec| (current, v1::CreateSandboxRequest { image, ..spec })))
+    Ok(request
+        .template_spec
+        .map(|spec| ReplacedBuild { current, spec: v1::CreateSandboxRequest { image, ..spec } }))
 }
 
 /// Reads a blob that holds a request.
@@ -212,7 +218,7 @@ pub(super) async fn read_record(caller: &Caller, digest: String) -> Result<Bytes
     caller.client.download_blob(request).await?.bytes(MAX_RECORD_BYTES).await
 }
 
-/// Clients look for the words "does not exist".
+/// The error for a name that is neither a template nor a snapshot. Clients match the words "does not exist".
 pub(super) fn missing(caller: &Caller, name: &str) -> ApiError {
     let namespace = caller.namespace();
     let advice = if builtin::find(name).is_some() {

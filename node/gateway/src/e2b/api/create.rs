@@ -5,25 +5,25 @@ use std::num::NonZeroU32;
 use std::time::Duration;
 
 use axum::extract::State;
-use axum::http::{HeaderMap, StatusCode};
+use axum::http::HeaderMap;
 use sandkeeper_client::v1::create_sandbox_request::Expiry;
 use sandkeeper_client::{Ceilings, Reason, v1};
 use serde::Deserialize;
 
 use super::creation::Creation;
-use super::network::{NetworkOptions, Wanted};
+use super::network::{NetworkOptions, RequestedEgress};
 use super::queue::Queue;
 use super::replacement::Replacements;
-use super::sandbox::{self, Change, Connection, MIB, RESERVED_PREFIX, RETENTION_LABEL, STARTED_LABEL};
+use super::sandbox::{self, Change, Connection, MIB};
 use super::template_name::TemplateName;
 use super::unsupported::{self, OtherOptions};
 use super::volumes::holder;
-use super::{catalog, fork, snapshots};
+use super::{catalog, fork, label, snapshots};
 use crate::builtin::provision::with_workload;
 use crate::error::ApiError;
 use crate::gateway::Gateway;
 use crate::request::auth::Caller;
-use crate::request::extract::Json;
+use crate::request::extract::{Created, Json};
 
 /// As on E2B, an automatic resume lasts for the timeout of the create, but at least this long.
 const MIN_RESUME_TTL: Duration = Duration::from_mins(5);
@@ -61,17 +61,21 @@ impl NewSandbox {
     /// The options of a sandbox that its timeout pauses.
     fn expiry_policy(&self) -> Result<Option<v1::SandboxOptions>, ApiError> {
         let auto_resume = self.auto_resume.as_ref().is_some_and(|resume| resume.enabled);
-        let action = match (self.auto_pause == Some(true), self.auto_pause_memory != Some(false), auto_resume)
-        {
-            (false, true, false) => return Ok(None),
-            (false, false, _) => return Err(ApiError::invalid("autoPauseMemory", "needs autoPause")),
-            (false, true, true) => return Err(ApiError::invalid("autoResume", "needs autoPause")),
-            (true, false, true) => {
-                return Err(ApiError::invalid("autoResume", "needs a pause that keeps the memory"));
-            }
-            (true, false, false) => v1::ExpiryAction::Stop,
-            (true, true, _) => v1::ExpiryAction::Suspend,
-        };
+        let pauses = self.auto_pause == Some(true);
+        let keeps_memory = self.auto_pause_memory != Some(false);
+        if !pauses && !keeps_memory {
+            return Err(ApiError::invalid("autoPauseMemory", "needs autoPause"));
+        }
+        if auto_resume && !pauses {
+            return Err(ApiError::invalid("autoResume", "needs autoPause"));
+        }
+        if auto_resume && !keeps_memory {
+            return Err(ApiError::invalid("autoResume", "needs a pause that keeps the memory"));
+        }
+        if !pauses {
+            return Ok(None);
+        }
+        let action = if keeps_memory { v1::ExpiryAction::Suspend } else { v1::ExpiryAction::Stop };
         let retention = self.paused_retention_seconds.map(sandbox::seconds);
         Ok(Some(v1::SandboxOptions {
             on_expiry: action.into(),
@@ -102,15 +106,15 @@ pub(super) async fn create(
     creation: Creation,
     headers: HeaderMap,
     Json(mut new): Json<NewSandbox>,
-) -> Result<(StatusCode, Json<Connection>), ApiError> {
+) -> Result<Created<Connection>, ApiError> {
     new.other.reject()?;
     let network = new.network.take().unwrap_or_default();
-    let egress = network.wanted(&caller, new.allow_internet_access).await?;
+    let egress = network.egress(&caller, new.allow_internet_access).await?;
     let ttl = sandbox::first_lifetime(&gateway, &caller, new.timeout).await;
-    let kills = new.auto_pause == Some(false) && !always_sends_auto_pause(&headers);
-    let mut request = request(new, ttl, &caller, &creation)?;
+    let timeout_kills = new.auto_pause == Some(false) && !always_sends_auto_pause(&headers);
+    let mut request = cluster_request(new, ttl, &caller, &creation)?;
     let rules = gateway.rules(caller.namespace()).await;
-    request.labels.extend(network.labels(gateway.config(), &rules)?);
+    request.labels.extend(network.previews(gateway.config(), &rules)?.to_labels());
     let names = vec![request.name.clone()];
     let owner = caller.clone();
     let _connected = queue.disconnected.clone().drop_guard();
@@ -122,7 +126,7 @@ pub(super) async fn create(
         let egress = egress.clone();
         let replacements = replacements.clone();
         async move {
-            let attempt = |request| Box::pin(start(owner.clone(), request, egress.clone(), kills));
+            let attempt = |request| Box::pin(start(owner.clone(), request, egress.clone(), timeout_kills));
             let started = replacements.run(&owner, request, attempt).await?;
             sandbox::confirm(&owner.client, started, ttl).await
         }
@@ -138,7 +142,7 @@ pub(super) async fn create(
             error
         }
     })?;
-    Ok((StatusCode::CREATED, Json(Connection::to(&gateway, &caller, &sandbox))))
+    Ok(Created(Connection::issue(&gateway, &caller, &sandbox)))
 }
 
 /// Older SDKs send `autoPause: false` although their user has chosen nothing. That must not override a template.
@@ -148,7 +152,7 @@ fn always_sends_auto_pause(headers: &HeaderMap) -> bool {
 }
 
 /// The request for the cluster. It sets only what the caller has set, because most fields prevent a warm start.
-fn request(
+fn cluster_request(
     new: NewSandbox,
     ttl: Duration,
     caller: &Caller,
@@ -159,16 +163,16 @@ fn request(
     if labels.len() > MAX_METADATA {
         return Err(ApiError::invalid("metadata", format_args!("must have at most {MAX_METADATA} entries")));
     }
-    // The label `runtime-class` would select the sandbox's isolation.
-    if let Some(key) = labels.keys().find(|key| key.starts_with(RESERVED_PREFIX) || *key == "runtime-class") {
+    if let Some(key) = labels.keys().find(|key| label::is_reserved(key) || *key == label::RUNTIME_CLASS.name)
+    {
         return Err(ApiError::invalid("metadata", format_args!("the key {key:?} is reserved")));
     }
     if new.paused_retention_seconds.is_some() {
-        labels.insert(RETENTION_LABEL.to_owned(), sandbox::retention_label(new.paused_retention_seconds)?);
+        label::PAUSED_RETENTION.set(&mut labels, sandbox::checked_retention(new.paused_retention_seconds)?);
     }
     // A repeated request must be identical, so it gets this label afterwards.
     if !creation.repeatable {
-        labels.extend([sandbox::started_now()]);
+        labels = sandbox::started_now(labels);
     }
     let template = snapshots::without_default_tag(&new.template_id).to_owned();
     if template.is_empty() {
@@ -194,16 +198,16 @@ fn request(
     })
 }
 
-/// With `kills`, the timeout terminates the sandbox even if its template would pause it.
+/// With `timeout_kills`, the timeout terminates the sandbox even if its template would pause it.
 async fn start(
     caller: Caller,
     request: v1::CreateSandboxRequest,
-    egress: Option<Wanted>,
-    kills: bool,
+    egress: Option<RequestedEgress>,
+    timeout_kills: bool,
 ) -> Result<v1::Sandbox, ApiError> {
     // Only snapshots have upper-case names, so the snapshot `Base` is not hidden by the template `base`.
     if request.template.contains(char::is_uppercase)
-        && !snapshots::named(&caller, &request.template).await?.is_empty()
+        && !snapshots::with_id(&caller, &request.template).await?.is_empty()
     {
         return from_snapshot(&caller, request, egress).await;
     }
@@ -219,11 +223,11 @@ async fn start(
         created_sandbox = sandbox::keep_files(&caller.client, created_sandbox).await?;
     }
     sandbox::update(&caller.client, created_sandbox, |sandbox| {
-        let labels = (!sandbox.labels.contains_key(STARTED_LABEL))
-            .then(|| sandbox.labels.clone().into_iter().chain([sandbox::started_now()]).collect());
+        let labels = (!label::STARTED_AT.is_set(&sandbox.labels))
+            .then(|| sandbox::started_now(sandbox.labels.clone()));
         // A create can replace the template's policy, but cannot remove it.
         let expiry_policy =
-            (kills && sandbox::expiry_policy(sandbox).is_some()).then(v1::SandboxOptions::default);
+            (timeout_kills && sandbox::expiry_policy(sandbox).is_some()).then(v1::SandboxOptions::default);
         Change { labels, expiry_policy, ..Change::default() }
     })
     .await
@@ -237,7 +241,7 @@ fn is_stopped_by_timeout(options: Option<&v1::SandboxOptions>) -> bool {
 async fn from_template(
     caller: &Caller,
     mut request: v1::CreateSandboxRequest,
-    egress: Option<Wanted>,
+    egress: Option<RequestedEgress>,
 ) -> Result<Option<v1::CreateSandboxResponse>, ApiError> {
     let Ok(name) = TemplateName::parse("templateID", &request.template) else { return Ok(None) };
     let shared = catalog::shared(caller, &request.template).await?;
@@ -250,11 +254,11 @@ async fn from_template(
         } else if let Some(tagged) = catalog::find(caller, &name).await? {
             tagged
         } else {
-            let Some((current, built)) = catalog::replaced_build(caller, &name).await? else {
+            let Some(replaced) = catalog::replaced_build(caller, &name).await? else {
                 return Ok(None);
             };
-            request = overriding(request, built);
-            current
+            request = overriding(request, replaced.spec);
+            replaced.current
         };
         if let Some(egress) = egress {
             egress.apply_to(&mut request, &tagged.spec())?;
@@ -286,7 +290,7 @@ fn overriding(
 async fn from_snapshot(
     caller: &Caller,
     request: v1::CreateSandboxRequest,
-    egress: Option<Wanted>,
+    egress: Option<RequestedEgress>,
 ) -> Result<v1::Sandbox, ApiError> {
     let v1::CreateSandboxRequest {
         request_id,
@@ -301,15 +305,15 @@ async fn from_snapshot(
         queue_timeout,
         ..
     } = request;
-    let Some(snapshot) = snapshots::named(caller, &template).await?.pop() else {
+    let Some(snapshot) = snapshots::with_id(caller, &template).await?.pop() else {
         return Err(catalog::missing(caller, &template));
     };
     let overrides = [("cpuCount and memoryMB", resources.is_some()), ("volumeMounts", !volumes.is_empty())];
     if let Some((field, _)) = overrides.into_iter().find(|(_, set)| *set) {
         return Err(unsupported::option(field, "a sandbox from a snapshot has the settings of its source"));
     }
-    labels.insert(sandbox::TEMPLATE_LABEL.to_owned(), template);
-    labels.extend(sandbox::origin_label(&snapshot));
+    label::TEMPLATE.set(&mut labels, template);
+    sandbox::inherit_origin(&mut labels, &snapshot);
     let ttl = if let Some(Expiry::Ttl(ttl)) = expiry { Some(ttl) } else { None };
     let mut request = v1::ForkSandboxRequest {
         request_id: format!("{request_id}-fork"),

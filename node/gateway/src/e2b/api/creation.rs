@@ -1,10 +1,9 @@
 //! Makes sure that one HTTP request creates its sandboxes at most once, and that none is left without an owner.
 //!
 //! Requests are never compared by content: twenty identical ones create twenty sandboxes. Each gets one request id,
-//! under which the client retries through a change of the leader. The SDKs would retry under a new one, so they are
-//! told not to.
+//! under which the client retries through a change of the leader. The SDKs would retry under a new one, so the
+//! response forbids that.
 
-use std::fmt::Write;
 use std::pin::pin;
 
 use aws_lc_rs::digest::{SHA256, digest};
@@ -44,10 +43,7 @@ impl<S: Send + Sync> FromRequestParts<S> for Creation {
             Some(_) => return Err(ApiError::invalid("Idempotency-Key", "must have 1 to 255 characters")),
             None => digest(&SHA256, Uuid::new_v4().as_bytes()),
         };
-        let id = hash.as_ref().iter().take(12).fold(String::new(), |mut id, byte| {
-            let _ = write!(id, "{byte:02x}");
-            id
-        });
+        let id = hex::encode(&hash.as_ref()[..12]);
         Ok(Self { id, repeatable: key.is_some() })
     }
 }

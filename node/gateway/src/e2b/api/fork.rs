@@ -12,18 +12,16 @@ use sandkeeper_egress_rules::RuleSet;
 use serde::{Deserialize, Serialize};
 
 use super::creation::{self, Creation};
-use super::network;
 use super::queue::{Queue, SharedWait};
-use super::sandbox::{self, Change, Connection, RETAINED_LABEL, TEMPLATE_LABEL};
+use super::sandbox::{self, Change, Connection};
 use super::unsupported::OtherOptions;
+use super::{label, network};
 use crate::error::ApiError;
-use crate::gateway::{Gateway, by_id};
+use crate::gateway::{Gateway, reference};
 use crate::request::auth::Caller;
-use crate::request::extract::{Json, Path};
+use crate::request::extract::{Created, Json, Path};
 
 const MAX_FORKS: u32 = 20;
-/// Set to a fork's id once the fork has its own labels. Until then, a fork has its source's labels.
-const LABELED_LABEL: &str = "sandkeeper/fork";
 
 #[derive(Deserialize)]
 pub(super) struct ForkRequest {
@@ -47,7 +45,7 @@ pub(super) async fn fork(
     creation: Creation,
     Path(id): Path<String>,
     Json(request): Json<ForkRequest>,
-) -> Result<(StatusCode, Json<Vec<Outcome>>), ApiError> {
+) -> Result<Created<Vec<Outcome>>, ApiError> {
     request.other.reject()?;
     let count = request.count.unwrap_or(1);
     if !(1..=MAX_FORKS).contains(&count) {
@@ -60,13 +58,13 @@ pub(super) async fn fork(
     let wait = queue.share(&caller.client).await?;
     let work = Box::pin(fork_all(caller.clone(), source, names.clone(), ttl, creation.repeatable, wait));
     let outcomes = creation.run(&gateway, &caller, names, work).await?.into_iter().map(|fork| match fork {
-        Ok(sandbox) => Outcome::Sandbox(Connection::to(&gateway, &caller, &sandbox)),
+        Ok(sandbox) => Outcome::Sandbox(Connection::issue(&gateway, &caller, &sandbox)),
         Err(error) if error.is_permanent_limit() => {
             Outcome::Error { code: StatusCode::BAD_REQUEST.as_u16(), message: error.message }
         }
         Err(error) => Outcome::Error { code: error.status.as_u16(), message: error.message },
     });
-    Ok((StatusCode::CREATED, Json(outcomes.collect())))
+    Ok(Created(outcomes.collect()))
 }
 
 async fn fork_all(
@@ -99,9 +97,9 @@ async fn fork_all(
     copies.insert(0, if stopped { start(caller, &first, queue_timeout()).await } else { Ok(first) });
 
     let mut labels = source.labels.clone();
-    labels.remove(RETAINED_LABEL);
-    labels.insert(TEMPLATE_LABEL.to_owned(), sandbox::template(&source));
-    labels.extend(sandbox::origin_label(&source));
+    label::RETAINED.remove(&mut labels);
+    label::TEMPLATE.set(&mut labels, sandbox::template(&source));
+    sandbox::inherit_origin(&mut labels, &source);
     let mut forks = Vec::new();
     for (name, forked) in names.into_iter().zip(copies) {
         let labels = labels.clone();
@@ -109,7 +107,9 @@ async fn fork_all(
             let started = async {
                 let forked = forked?;
                 let wait = wait.filter(|_| forked.phase() == v1::Phase::Pending && !is_finished(&forked));
-                wait.map(SharedWait::begin).transpose()?;
+                if let Some(wait) = wait {
+                    wait.begin()?;
+                }
                 // The start has replaced the timeout of a sandbox with an expiry policy. A wait must not use it up.
                 let margin: Duration =
                     wait.and_then(|wait| wait.remaining()?.try_into().ok()).unwrap_or_default();
@@ -154,10 +154,6 @@ async fn start(
 /// Whether a stopped copy of the sandbox can hold its memory.
 pub(super) async fn can_keep_memory(caller: &Caller, source: &v1::Sandbox) -> Result<bool, ApiError> {
     Ok(sandbox::can_save_memory(source) && caller.client.has_version(versions::EXPIRY_POLICIES).await?)
-}
-
-fn reference(sandbox: &v1::Sandbox) -> v1::SandboxRef {
-    v1::SandboxRef { namespace: sandbox.namespace.clone(), ..by_id(&sandbox.sandbox_id) }
 }
 
 /// The request for a sandbox with the specification, labels and files of `source`.
@@ -223,7 +219,7 @@ pub(super) async fn copy_with_rules(
 
 /// A repeated request must not change a finished copy, which may be in use.
 fn is_finished(copy: &v1::Sandbox) -> bool {
-    copy.labels.get(LABELED_LABEL) == Some(&copy.sandbox_id)
+    label::FORK.get(&copy.labels).is_some_and(|id| id == copy.sandbox_id)
 }
 
 /// Gives a copy its own labels and the rest of `change`, and waits until it runs.
@@ -235,7 +231,8 @@ pub(super) async fn finish(
     queue_timeout: Option<prost_types::Duration>,
 ) -> Result<v1::Sandbox, ApiError> {
     let id = forked.sandbox_id.clone();
-    labels.extend([sandbox::started_now(), (LABELED_LABEL.to_owned(), id.clone())]);
+    label::FORK.set(&mut labels, id.clone());
+    let labels = sandbox::started_now(labels);
     let plan = |sandbox: &v1::Sandbox| {
         if is_finished(sandbox) {
             return Change::default();

@@ -10,12 +10,12 @@ use sandkeeper_client::v1;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use super::network;
 use super::paging::{MAX_LIMIT, Order, Paging};
-use super::sandbox::{self, Identity, MIB, RESERVED_PREFIX, State};
+use super::sandbox::{self, Identity, LiveSandbox, MIB, State};
+use super::{label, network};
 use crate::error::ApiError;
 use crate::gateway::Gateway;
-use crate::preview::{allows_public_traffic, asks_for_public_traffic};
+use crate::preview::allows_public_traffic;
 use crate::request::auth::Caller;
 use crate::request::extract::{Json, Path, Query};
 use crate::tokens::signing::Purpose;
@@ -49,17 +49,18 @@ pub(super) struct Info {
 }
 
 impl Info {
-    fn of(gateway: &Gateway, sandbox: &v1::Sandbox, may_be_public: bool) -> Self {
-        let state = State::of(sandbox);
+    fn new(gateway: &Gateway, sandbox: &v1::Sandbox, may_be_public: bool) -> Self {
+        let state = State::from_sandbox(sandbox);
         let expiry = (sandbox.expire_time != 0).then(|| sandbox::timestamp(sandbox.expire_time));
         let resources = sandbox.resources.unwrap_or_default();
         let named = sandbox.volumes.iter().filter(|mount| mount.kind() == v1::VolumeKind::Named);
         let policy = sandbox::expiry_policy(sandbox);
         Self {
-            identity: Identity::of(gateway, sandbox),
+            identity: Identity::new(gateway, sandbox),
             state,
             metadata: sandbox::metadata(sandbox),
             started_at: sandbox::started_at(sandbox),
+            // The field cannot be null, so a sandbox that never expires gets the latest time.
             end_at: expiry.unwrap_or_else(|| sandbox::timestamp(i64::MAX)),
             cpu_count: resources.cpu_millis().unsigned_abs().div_ceil(1000),
             memory_mb: resources.memory_bytes().unsigned_abs().div_ceil(MIB),
@@ -71,7 +72,7 @@ impl Info {
                 .egress
                 .as_ref()
                 .and_then(|egress| egress.allow.is_empty().then_some(false)),
-            network: network::describe(sandbox, may_be_public && asks_for_public_traffic(sandbox)),
+            network: network::describe(sandbox, may_be_public),
             lifecycle: json!({
                 "onTimeout": if policy.is_some() { "pause" } else { "kill" },
                 "autoResume": policy.is_some_and(|policy| policy.auto_resume),
@@ -86,11 +87,11 @@ pub(super) async fn get(
     caller: Caller,
     Path(id): Path<String>,
 ) -> Result<Json<Info>, ApiError> {
-    let (sandbox, may_enter) = sandbox::find_live(&caller, &id).await?;
+    let LiveSandbox { sandbox, may_enter } = sandbox::find_live(&caller, &id).await?;
     // Older SDKs connect with this call.
     let envd_access_token = may_enter.then(|| caller.issue(&gateway, Purpose::Sandbox, &sandbox.sandbox_id));
     let may_be_public = allows_public_traffic(&gateway, caller.namespace()).await;
-    Ok(Json(Info { envd_access_token, ..Info::of(&gateway, &sandbox, may_be_public) }))
+    Ok(Json(Info { envd_access_token, ..Info::new(&gateway, &sandbox, may_be_public) }))
 }
 
 #[derive(Deserialize)]
@@ -141,14 +142,15 @@ async fn read_page(
         label_selector: metadata_filter(filter.metadata.as_deref().unwrap_or_default())?,
         ..Default::default()
     };
+    // Older nodes ignore the filters of `by_start`, and no node knows which sandboxes this API hides.
     let keep = |sandbox: &v1::Sandbox| {
-        State::of(sandbox).is_some_and(|state| states.contains(&state))
+        State::from_sandbox(sandbox).is_some_and(|state| states.contains(&state))
             && filter.template.as_ref().is_none_or(|template| *template == sandbox::template(sandbox))
             && filter.started_after.is_none_or(|time| sandbox::started_at(sandbox) >= time)
     };
     let may_be_public = allows_public_traffic(gateway, caller.namespace()).await;
     let page = paging.read(&caller.client, request, keep).await?;
-    Ok(page.respond(|sandbox| Info::of(gateway, sandbox, may_be_public)))
+    Ok(page.respond(|sandbox| Info::new(gateway, sandbox, may_be_public)))
 }
 
 /// The list route for older SDKs, which support neither paused sandboxes nor paging.
@@ -167,7 +169,7 @@ fn metadata_filter(query: &str) -> Result<BTreeMap<String, String>, ApiError> {
     let decode = |text: &str| percent_decode_str(text).decode_utf8_lossy().into_owned();
     let pairs = url::form_urlencoded::parse(query.as_bytes());
     let labels: BTreeMap<_, _> = pairs.map(|(key, value)| (decode(&key), decode(&value))).collect();
-    match labels.keys().find(|key| key.starts_with(RESERVED_PREFIX)) {
+    match labels.keys().find(|key| label::is_reserved(key)) {
         Some(key) => Err(ApiError::invalid("metadata", format_args!("the key {key:?} is reserved"))),
         None => Ok(labels),
     }

@@ -7,14 +7,16 @@ use std::time::Duration;
 
 use axum::extract;
 use axum::http::StatusCode;
+use axum::response::{IntoResponse, Response};
 use sandkeeper_client::v1::{self, Phase};
 use sandkeeper_client::{Client, ClientError, Reason, versions};
 use serde::Deserialize;
 use tokio_util::sync::CancellationToken;
 
 use super::creation::to_completion;
+use super::label;
 use super::queue::Queue;
-use super::sandbox::{self, Change, Connection, Expiry, RETAINED_LABEL, RETENTION_LABEL, State};
+use super::sandbox::{self, Change, Connection, Expiry, State};
 use super::unsupported::OtherOptions;
 use crate::error::ApiError;
 use crate::gateway::{Gateway, by_id};
@@ -27,7 +29,7 @@ const COPY_TIME: Duration = Duration::from_mins(3);
 /// Whether a caller or its timeout has paused the sandbox. An idle sandbox instead wakes when it is used, and
 /// one that is being copied may continue.
 fn is_paused(sandbox: &v1::Sandbox) -> bool {
-    State::of(sandbox) == Some(State::Paused)
+    State::from_sandbox(sandbox) == Some(State::Paused)
         && !sandbox.idle_timed_out
         && sandbox.cause() != v1::SandboxCause::Copying
 }
@@ -36,21 +38,21 @@ fn is_paused(sandbox: &v1::Sandbox) -> bool {
 fn is_retained(sandbox: &v1::Sandbox) -> bool {
     match sandbox::expiry_policy(sandbox) {
         Some(_) => is_paused(sandbox),
-        None => sandbox.labels.contains_key(RETAINED_LABEL),
+        None => label::RETAINED.is_set(&sandbox.labels),
     }
 }
 
 /// Makes the expiry the end of the retention, if the sandbox is paused.
 fn retain(sandbox: &v1::Sandbox) -> Change {
-    let is_chosen = sandbox.labels.contains_key(RETENTION_LABEL);
-    if State::of(sandbox) != Some(State::Paused) || (sandbox.expire_time == 0 && !is_chosen) {
+    let is_chosen = label::PAUSED_RETENTION.is_set(&sandbox.labels);
+    if State::from_sandbox(sandbox) != Some(State::Paused) || (sandbox.expire_time == 0 && !is_chosen) {
         return Change::default();
     }
     // The default retention never shortens a sandbox's life.
     let after = if is_chosen { Expiry::After } else { Expiry::NotBefore };
     let expiry = sandbox::paused_retention(sandbox).map_or(Expiry::Never, after);
     let mut labels = sandbox.labels.clone();
-    labels.insert(RETAINED_LABEL.to_owned(), "true".to_owned());
+    label::RETAINED.set(&mut labels, ());
     Change { expiry: Some(expiry), ..Change::labels(labels) }
 }
 
@@ -59,11 +61,13 @@ fn expire_after(sandbox: &v1::Sandbox, timeout: Duration) -> Change {
     if is_paused(sandbox) {
         return Change::default();
     }
-    let mut labels = sandbox.labels.clone();
-    Change {
-        labels: labels.remove(RETAINED_LABEL).map(|_| labels),
-        ..Change::expiry(Some(Expiry::After(timeout)))
+    let mut change = Change::expiry(Some(Expiry::After(timeout)));
+    if label::RETAINED.is_set(&sandbox.labels) {
+        let mut labels = sandbox.labels.clone();
+        label::RETAINED.remove(&mut labels);
+        change.labels = Some(labels);
     }
+    change
 }
 
 /// Keeps the sandbox for at least `time`.
@@ -86,21 +90,24 @@ pub(super) async fn connect(
     queue: Queue,
     Path(id): Path<String>,
     Json(request): Json<ConnectRequest>,
-) -> Result<(StatusCode, Json<Connection>), ApiError> {
+) -> Result<Response, ApiError> {
     request.other.reject()?;
     let sandbox = sandbox::enter(&caller, &id).await?;
-    let status =
-        if State::of(&sandbox) == Some(State::Paused) { StatusCode::CREATED } else { StatusCode::OK };
+    let status = if State::from_sandbox(&sandbox) == Some(State::Paused) {
+        StatusCode::CREATED
+    } else {
+        StatusCode::OK
+    };
     let timeout = sandbox::lifetime(request.timeout);
     let reboot = request.memory == Some(false);
     let client = caller.client.clone();
     let disconnected = queue.disconnected.clone();
     let _connected = disconnected.clone().drop_guard();
     let work = Box::pin(queue.run(client.clone(), move |queue_timeout| {
-        run(client.clone(), sandbox.clone(), timeout, reboot, queue_timeout, disconnected.clone())
+        run_for(client.clone(), sandbox.clone(), timeout, reboot, queue_timeout, disconnected.clone())
     }));
     let sandbox = to_completion(&gateway, work).await?;
-    Ok((status, Json(Connection::to(&gateway, &caller, &sandbox))))
+    Ok((status, Json(Connection::issue(&gateway, &caller, &sandbox))).into_response())
 }
 
 /// The route with which older SDKs resume a sandbox. They take a 409 to mean that it is already running.
@@ -110,15 +117,15 @@ pub(super) async fn resume(
     queue: Queue,
     Path(id): Path<String>,
     request: Json<ConnectRequest>,
-) -> Result<(StatusCode, Json<Connection>), ApiError> {
-    if State::of(&sandbox::enter(&caller, &id).await?) == Some(State::Running) {
+) -> Result<Response, ApiError> {
+    if State::from_sandbox(&sandbox::enter(&caller, &id).await?) == Some(State::Running) {
         return Err(sandbox::conflict(format!("sandbox {id} is already running")));
     }
     connect(gateway, caller, queue, Path(id), request).await
 }
 
 /// Makes a sandbox run for at least `timeout`.
-async fn run(
+async fn run_for(
     client: Client,
     sandbox: v1::Sandbox,
     timeout: Duration,
@@ -161,15 +168,15 @@ async fn run(
     };
     let starting = starting.unwrap_or_default();
     let id = starting.sandbox_id.clone();
-    let mut placed = Box::pin(sandbox::until_placed(&client, starting, queue_timeout));
+    let mut placement = Box::pin(sandbox::until_placed(&client, starting, queue_timeout));
     let placed = tokio::select! {
         biased;
-        placed = &mut placed => placed,
+        placed = &mut placement => placed,
         () = disconnected.cancelled(), if waits => {
             if let Err(error) = withdraw(&client, &id).await {
                 tracing::debug!(id, %error, "cannot withdraw the resume of a client that has disconnected");
             }
-            placed.await
+            placement.await
         }
     };
     let placed = match placed {
@@ -296,20 +303,18 @@ pub(super) async fn set_paused_retention(
     Path(id): Path<String>,
     Json(request): Json<RetentionRequest>,
 ) -> Result<StatusCode, ApiError> {
-    let label = sandbox::retention_label(request.paused_retention_seconds)?;
+    let retention = sandbox::checked_retention(request.paused_retention_seconds)?;
     let plan = |sandbox: &v1::Sandbox| {
         if let Some(mut policy) = sandbox::expiry_policy(sandbox) {
-            let seconds = request.paused_retention_seconds;
-            policy.paused_retention = seconds.map(sandbox::seconds);
-            let end =
-                seconds.map_or(Expiry::Never, |seconds| Expiry::After(Duration::from_secs(seconds.into())));
+            policy.paused_retention = request.paused_retention_seconds.map(sandbox::seconds);
+            let end = retention.duration().map_or(Expiry::Never, Expiry::After);
             return Change {
                 expiry_policy: Some(policy),
                 ..Change::expiry(is_paused(sandbox).then_some(end))
             };
         }
         let mut sandbox = sandbox.clone();
-        sandbox.labels.insert(RETENTION_LABEL.to_owned(), label.clone());
+        label::PAUSED_RETENTION.set(&mut sandbox.labels, retention);
         if is_paused(&sandbox) { retain(&sandbox) } else { Change::labels(sandbox.labels) }
     };
     sandbox::update(&caller.client, sandbox::enter(&caller, &id).await?, plan).await?;

@@ -9,6 +9,7 @@ use std::time::Duration;
 use axum::http::StatusCode;
 use jiff::{SignedDuration, Timestamp};
 use sandkeeper_client::{Code, Reason, v1};
+use sandkeeper_vocabulary::nanos;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tokio::time::{sleep, timeout};
@@ -27,9 +28,9 @@ const MAX_MESSAGE_BYTES: usize = 2048;
 /// The length of the time and the space with which the agent begins each line.
 const PREFIX_BYTES: usize = 21;
 /// How much earlier than the cursor the log is read, so that the numbering starts with a whole second.
-const LEAD: SignedDuration = SignedDuration::from_secs(5);
+const READ_MARGIN: SignedDuration = SignedDuration::from_secs(5);
 /// After this time, no new line of the log can get an earlier time than an entry of the activity.
-const SETTLING: SignedDuration = SignedDuration::from_secs(2);
+const SETTLE_TIME: SignedDuration = SignedDuration::from_secs(2);
 /// It outlasts a short outage, and is below the SDKs' request timeout.
 const READ_TIMEOUT: Duration = Duration::from_secs(50);
 
@@ -126,22 +127,23 @@ async fn read(caller: &Caller, id: &str, filter: Filter) -> Result<VecDeque<Entr
         }
         found => found?.sandbox.unwrap_or_default().phase(),
     };
-    let more: Vec<_> =
-        activity.entries.iter().flat_map(of_activity).filter(|entry| page.selects(entry)).collect();
+    let from_activity: Vec<_> =
+        activity.entries.iter().flat_map(activity_entries).filter(|entry| page.selects(entry)).collect();
     // A follower continues after the last entry of a page, so nothing earlier may appear later.
-    let newest = more.iter().map(|entry| entry.time).max();
-    let unsettled = newest.filter(|time| phase == v1::Phase::Running && now.duration_since(*time) < SETTLING);
+    let newest = from_activity.iter().map(|entry| entry.time).max();
+    let unsettled =
+        newest.filter(|time| phase == v1::Phase::Running && now.duration_since(*time) < SETTLE_TIME);
     if unsettled.is_some() {
-        sleep(SETTLING.unsigned_abs()).await;
+        sleep(SETTLE_TIME.unsigned_abs()).await;
     }
     // The agent may be removing the sandbox with its log.
     let read = Box::pin(read_log(caller, id, &mut page)).await;
-    read.or_else(
-        |error| if matches!(phase, v1::Phase::Stopping | v1::Phase::Gone) { Ok(()) } else { Err(error) },
-    )?;
+    if !matches!(phase, v1::Phase::Stopping | v1::Phase::Gone) {
+        read?;
+    }
     let Page { mut entries, limit, filter, .. } = page;
     entries.retain(|entry| unsettled.is_none_or(|newest| entry.time <= now.max(newest)));
-    entries.extend(more);
+    entries.extend(from_activity);
     entries.make_contiguous().sort_by(|a, b| match filter.direction {
         Direction::Forward => a.time.cmp(&b.time),
         Direction::Backward => b.time.cmp(&a.time),
@@ -152,7 +154,8 @@ async fn read(caller: &Caller, id: &str, filter: Filter) -> Result<VecDeque<Entr
 
 async fn read_log(caller: &Caller, id: &str, page: &mut Page) -> Result<(), ApiError> {
     let first = page.cursor.filter(|_| page.filter.direction == Direction::Forward);
-    let age = first.map(|first| (Timestamp::now().duration_since(first) + LEAD).max(LEAD).unsigned_abs());
+    let age = first
+        .map(|first| (Timestamp::now().duration_since(first) + READ_MARGIN).max(READ_MARGIN).unsigned_abs());
     let request = v1::StreamLogsRequest {
         r#ref: Some(by_id(id)),
         since: age.and_then(|age| age.try_into().ok()),
@@ -188,12 +191,13 @@ async fn read_log(caller: &Caller, id: &str, page: &mut Page) -> Result<(), ApiE
 }
 
 /// One entry for the start of a command, cell or transfer, and one for its end.
-fn of_activity(entry: &v1::ActivityEntry) -> Vec<Entry> {
+fn activity_entries(entry: &v1::ActivityEntry) -> Vec<Entry> {
     let word = |name: &str| name.rsplit('_').next().unwrap_or_default().to_lowercase();
     let kind = word(entry.kind().as_str_name());
     let status = entry.status();
     let at = |millis: i64| {
-        Timestamp::from_millisecond(millis.saturating_add(entry.start_time / 1_000_000)).unwrap_or_default()
+        Timestamp::from_millisecond(millis.saturating_add(entry.start_time / nanos::MILLISECOND))
+            .unwrap_or_default()
     };
     let start = Entry { time: at(0), level: Level::Info, message: format!("{kind}: {}", entry.subject) };
     if matches!(status, v1::ActivityStatus::Running | v1::ActivityStatus::Detached) {

@@ -77,7 +77,7 @@ pub(super) async fn latest(
     if ids.len() > MAX_SANDBOXES {
         return Err(ApiError::invalid("sandbox_ids", format_args!("must have at most {MAX_SANDBOXES} ids")));
     }
-    let one = move |id: String| {
+    let latest_sample = move |id: String| {
         let caller = caller.clone();
         async move {
             match Box::pin(measure(&caller, &id, false)).await {
@@ -87,13 +87,14 @@ pub(super) async fn latest(
             }
         }
     };
-    let found: Vec<_> = stream::iter(ids).map(one).buffer_unordered(CONCURRENT).try_collect().await?;
-    Ok(Json(Latest { sandboxes: found.into_iter().flatten().collect() }))
+    let samples: Vec<_> =
+        stream::iter(ids).map(latest_sample).buffer_unordered(CONCURRENT).try_collect().await?;
+    Ok(Json(Latest { sandboxes: samples.into_iter().flatten().collect() }))
 }
 
 /// Oldest first. The agent does not record the disk, so every sample has its current figures.
 async fn measure(caller: &Caller, id: &str, with_history: bool) -> Result<Vec<Metric>, ApiError> {
-    let (sandbox, _) = sandbox::find_live(caller, id).await?;
+    let sandbox = sandbox::find_live(caller, id).await?.sandbox;
     let is_saved = sandbox.suspension() == v1::Suspension::Saved;
     if is_saved || !matches!(sandbox.phase(), v1::Phase::Running | v1::Phase::Suspended) {
         return Ok(Vec::new());

@@ -5,6 +5,7 @@ mod create;
 mod creation;
 mod fork;
 mod inspect;
+mod label;
 mod lifecycle;
 mod logs;
 mod metrics;

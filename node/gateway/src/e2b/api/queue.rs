@@ -10,7 +10,7 @@ use std::time::Duration;
 use axum::extract::FromRequestParts;
 use axum::http::request::Parts;
 use sandkeeper_client::{Client, Reason, Retry, versions};
-use sandkeeper_transport::shares::Permit;
+use sandkeeper_transport::shares::{Full, Permit};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
@@ -35,7 +35,7 @@ impl FromRequestParts<Gateway> for Queue {
     async fn from_request_parts(parts: &mut Parts, gateway: &Gateway) -> Result<Self, Infallible> {
         let timeout = gateway.config().e2b_queue_timeout.unwrap_or(DEFAULT_TIMEOUT);
         Ok(Self {
-            admission: Admission::of(&parts.extensions),
+            admission: Admission::from_extensions(&parts.extensions),
             timeout,
             disconnected: CancellationToken::new(),
         })
@@ -62,7 +62,7 @@ impl Queue {
         }
         match self.admission.queue() {
             Ok(_permit) => match Box::pin(attempt(self.timeout.try_into().ok())).await {
-                Err(error) if error.reason == Reason::Terminated => Err(self.in_vain(rejection)),
+                Err(error) if error.reason == Reason::Terminated => Err(self.after_timeout(rejection)),
                 result => result,
             },
             Err(full) => Err(ApiError {
@@ -82,7 +82,7 @@ impl Queue {
     }
 
     /// The SDKs' retry would wait again, outlast their own timeout, and so hide the reason.
-    fn in_vain(&self, rejection: ApiError) -> ApiError {
+    fn after_timeout(&self, rejection: ApiError) -> ApiError {
         let note = format!("it has waited in vain; the gateway's `e2b_queue_timeout` is {:?}", self.timeout);
         ApiError { message: format!("{} ({note})", rejection.message), ..rejection }.without_retry()
     }
@@ -92,14 +92,13 @@ impl Queue {
 pub(super) struct SharedWait {
     queue: Queue,
     until: Instant,
-    permit: OnceLock<Result<Permit, String>>,
+    permit: OnceLock<Result<Permit, Full>>,
 }
 
 impl SharedWait {
     /// Counts the request towards the limit on waits, once one of its sandboxes has to wait.
     pub(super) fn begin(&self) -> Result<(), ApiError> {
-        let permit =
-            self.permit.get_or_init(|| self.queue.admission.queue().map_err(|full| full.to_string()));
+        let permit = self.permit.get_or_init(|| self.queue.admission.queue());
         let refuse = |full| {
             ApiError::new(Reason::NoCapacity, format!("there is no capacity (it cannot wait: {full})"))
         };
@@ -116,6 +115,6 @@ impl SharedWait {
         if error.reason != Reason::Terminated {
             return error;
         }
-        self.queue.in_vain(ApiError::new(Reason::NoCapacity, error.message))
+        self.queue.after_timeout(ApiError::new(Reason::NoCapacity, error.message))
     }
 }

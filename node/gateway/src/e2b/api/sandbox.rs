@@ -1,4 +1,4 @@
-//! How a sandbox appears in E2B's API, and the labels that hold what only that API needs.
+//! How a sandbox appears in E2B's API, and the calls that read, change and wait for one.
 
 use std::collections::BTreeMap;
 use std::num::NonZeroU32;
@@ -8,27 +8,18 @@ use axum::http::StatusCode;
 use jiff::Timestamp;
 use sandkeeper_client::v1::{self, Phase};
 use sandkeeper_client::{Client, ClientError, Code, Reason, Retry, versions};
+use sandkeeper_vocabulary::labels::PREFIX;
 use serde::Serialize;
 
+use super::label::{self, Retention};
 use crate::error::ApiError;
 use crate::gateway::{Gateway, by_id};
 use crate::request::auth::Caller;
-pub(super) use crate::template_id::{TEMPLATE_LABEL, template_id as template};
+pub(super) use crate::template_id::template_id as template;
 use crate::tokens::signing::Purpose;
 
 /// The SDKs decide from this version which features of commands and files they may use.
 pub(super) const ENVD_VERSION: &str = "0.6.4";
-
-/// Labels with this prefix are not metadata.
-pub(super) const RESERVED_PREFIX: &str = "sandkeeper/";
-/// When the owner got the sandbox, in RFC 3339. A warm instance was created earlier than that.
-pub(super) const STARTED_LABEL: &str = "sandkeeper/started-at";
-/// On forks and snapshots: the cluster's template that limits their egress rules.
-const ORIGIN_LABEL: &str = "sandkeeper/origin";
-/// How many seconds the sandbox is kept while it is paused, or `forever`.
-pub(super) const RETENTION_LABEL: &str = "sandkeeper/paused-retention";
-/// Present from a pause until the next timeout is set. The sandbox's expiry is then the end of its retention.
-pub(super) const RETAINED_LABEL: &str = "sandkeeper/retained";
 
 /// The names of the sandboxes that implement snapshots and volume access. E2B's API does not show them as sandboxes.
 pub(super) const SNAPSHOT_PREFIX: &str = "e2b-snapshot-";
@@ -53,7 +44,7 @@ pub(super) enum State {
 
 impl State {
     /// None: for the SDKs, the sandbox does not exist.
-    pub(super) fn of(sandbox: &v1::Sandbox) -> Option<Self> {
+    pub(super) fn from_sandbox(sandbox: &v1::Sandbox) -> Option<Self> {
         let has_phase = |state: &Self| state.phases().contains(&sandbox.phase());
         [Self::Running, Self::Paused].into_iter().find(has_phase).filter(|_| !is_internal(sandbox))
     }
@@ -87,10 +78,11 @@ pub(super) struct Connection {
 }
 
 impl Connection {
-    pub(super) fn to(gateway: &Gateway, caller: &Caller, sandbox: &v1::Sandbox) -> Self {
+    pub(super) fn issue(gateway: &Gateway, caller: &Caller, sandbox: &v1::Sandbox) -> Self {
+        // The SDK's next request is for this sandbox, and then needs no lookup.
         gateway.remember(sandbox);
         Self {
-            identity: Identity::of(gateway, sandbox),
+            identity: Identity::new(gateway, sandbox),
             envd_access_token: caller.issue(gateway, Purpose::Sandbox, &sandbox.sandbox_id),
             traffic_access_token: caller.issue(gateway, Purpose::Preview, &sandbox.sandbox_id),
         }
@@ -114,7 +106,7 @@ pub(super) struct Identity {
 }
 
 impl Identity {
-    pub(super) fn of(gateway: &Gateway, sandbox: &v1::Sandbox) -> Self {
+    pub(super) fn new(gateway: &Gateway, sandbox: &v1::Sandbox) -> Self {
         Self {
             sandbox_id: sandbox.sandbox_id.clone(),
             template_id: template(sandbox),
@@ -132,33 +124,39 @@ pub(super) fn domain(gateway: &Gateway) -> String {
 }
 
 /// The `[NAMESPACE/]NAME` of the template that the sandbox, or the source of a copy, was created from.
-pub(super) fn origin(sandbox: &v1::Sandbox) -> Option<&String> {
-    Some(&sandbox.template).filter(|name| !name.is_empty()).or_else(|| sandbox.labels.get(ORIGIN_LABEL))
+pub(super) fn origin(sandbox: &v1::Sandbox) -> Option<String> {
+    if sandbox.template.is_empty() {
+        label::ORIGIN.get(&sandbox.labels)
+    } else {
+        Some(sandbox.template.clone())
+    }
 }
 
-/// The label that gives a copy the origin of its source.
-pub(super) fn origin_label(source: &v1::Sandbox) -> Option<(String, String)> {
-    origin(source).map(|template| (ORIGIN_LABEL.to_owned(), template.clone()))
+/// Gives the labels of a copy the origin of its source.
+pub(super) fn inherit_origin(labels: &mut BTreeMap<String, String>, source: &v1::Sandbox) {
+    if let Some(template) = origin(source) {
+        label::ORIGIN.set(labels, template);
+    }
 }
 
 pub(super) fn metadata(sandbox: &v1::Sandbox) -> BTreeMap<String, String> {
     let mut labels = sandbox.labels.clone();
-    labels.retain(|key, _| !key.starts_with(RESERVED_PREFIX));
+    labels.retain(|key, _| !label::is_reserved(key));
     // E2B's states cannot show that a pause has only frozen the sandbox.
     if sandbox.cause() == v1::SandboxCause::SaveFailed {
-        labels.insert(format!("{RESERVED_PREFIX}not-saved"), sandbox.reason.clone());
+        labels.insert(format!("{PREFIX}not-saved"), sandbox.reason.clone());
     }
     labels
 }
 
 pub(super) fn started_at(sandbox: &v1::Sandbox) -> Timestamp {
-    let recorded = sandbox.labels.get(STARTED_LABEL).and_then(|time| time.parse().ok());
-    recorded.unwrap_or_else(|| timestamp(sandbox.create_timestamp))
+    label::STARTED_AT.get(&sandbox.labels).unwrap_or_else(|| timestamp(sandbox.create_timestamp))
 }
 
-/// The label that records the current time as a sandbox's start.
-pub(super) fn started_now() -> (String, String) {
-    (STARTED_LABEL.to_owned(), timestamp(from_now(Duration::ZERO)).to_string())
+/// Returns `labels` with the current time as the sandbox's start.
+pub(super) fn started_now(mut labels: BTreeMap<String, String>) -> BTreeMap<String, String> {
+    label::STARTED_AT.set(&mut labels, timestamp(from_now(Duration::ZERO)));
+    labels
 }
 
 /// The options of a sandbox that its timeout pauses. The cluster itself moves the expiry of such a sandbox when it is paused
@@ -181,18 +179,18 @@ pub(super) fn paused_retention(sandbox: &v1::Sandbox) -> Option<Duration> {
     if let Some(policy) = expiry_policy(sandbox) {
         return policy.paused_retention.and_then(|retention| retention.try_into().ok());
     }
-    match sandbox.labels.get(RETENTION_LABEL) {
-        Some(seconds) => seconds.parse::<u32>().ok().map(|seconds| Duration::from_secs(seconds.into())),
+    match label::PAUSED_RETENTION.get(&sandbox.labels) {
+        Some(retention) => retention.duration(),
         None => (sandbox.expire_time != 0).then_some(DEFAULT_RETENTION),
     }
 }
 
-/// The value of [`RETENTION_LABEL`] for the field `pausedRetentionSeconds`.
-pub(super) fn retention_label(seconds: Option<u32>) -> Result<String, ApiError> {
+/// Checks the field `pausedRetentionSeconds`.
+pub(super) fn checked_retention(seconds: Option<u32>) -> Result<Retention, ApiError> {
     const TEN_YEARS: u32 = 10 * 365 * 24 * 3600;
     match seconds {
-        None => Ok("forever".to_owned()),
-        Some(seconds @ 1..=TEN_YEARS) => Ok(seconds.to_string()),
+        None => Ok(Retention::Forever),
+        Some(seconds @ 1..=TEN_YEARS) => Ok(Retention::Seconds(seconds)),
         Some(_) => Err(ApiError::invalid("pausedRetentionSeconds", "must be from 1 second to 10 years")),
     }
 }
@@ -241,20 +239,27 @@ pub(super) async fn find(caller: &Caller, id: &str) -> Result<v1::GetSandboxResp
     }
 }
 
-/// Reads a running or paused sandbox of the caller's namespace, and whether the caller may enter it.
-pub(super) async fn find_live(caller: &Caller, id: &str) -> Result<(v1::Sandbox, bool), ApiError> {
+/// A running or paused sandbox.
+pub(super) struct LiveSandbox {
+    pub sandbox: v1::Sandbox,
+    /// Whether the caller may run commands in it.
+    pub may_enter: bool,
+}
+
+/// Reads a running or paused sandbox of the caller's namespace.
+pub(super) async fn find_live(caller: &Caller, id: &str) -> Result<LiveSandbox, ApiError> {
     let found = find(caller, id).await?;
-    let sandbox =
-        found.sandbox.filter(|sandbox| State::of(sandbox).is_some()).ok_or_else(|| not_found(id))?;
-    Ok((sandbox, found.may_enter))
+    let sandbox = found
+        .sandbox
+        .filter(|sandbox| State::from_sandbox(sandbox).is_some())
+        .ok_or_else(|| not_found(id))?;
+    Ok(LiveSandbox { sandbox, may_enter: found.may_enter })
 }
 
 /// Reads a running or paused sandbox that the caller may enter.
 pub(super) async fn enter(caller: &Caller, id: &str) -> Result<v1::Sandbox, ApiError> {
-    match find_live(caller, id).await? {
-        (sandbox, true) => Ok(sandbox),
-        (_, false) => caller.enter(id).await,
-    }
+    let LiveSandbox { sandbox, may_enter } = find_live(caller, id).await?;
+    if may_enter { Ok(sandbox) } else { caller.enter(id).await }
 }
 
 fn not_found(id: &str) -> ApiError {
@@ -275,9 +280,11 @@ pub(super) fn require_disk(sandbox: &v1::Sandbox, action: &str) -> Result<(), Ap
         return Ok(());
     }
     let problem = format!("cannot {action} sandbox {}: it has no disk", sandbox.sandbox_id);
-    let template = origin(sandbox).map_or("TEMPLATE", String::as_str);
-    let template =
-        template.split_once('/').map_or(template.to_owned(), |(owner, name)| format!("{name} -n {owner}"));
+    let origin = origin(sandbox).unwrap_or_else(|| "TEMPLATE".to_owned());
+    let template = match origin.split_once('/') {
+        Some((owner, name)) => format!("{name} -n {owner}"),
+        None => origin,
+    };
     let message = format!(
         "{problem}; run `sandkeeper template update {template} --disk 10GiB`, which needs agents with root, and create a new sandbox"
     );
@@ -304,7 +311,10 @@ pub(super) async fn keep_files(client: &Client, sandbox: v1::Sandbox) -> Result<
 
 /// Says how a template gets a disk, if the decider has found that the sandbox's agent cannot do without one.
 pub(super) fn with_disk_advice(error: ApiError, sandbox: &v1::Sandbox, action: &str) -> ApiError {
-    require_disk(sandbox, action).err().filter(|_| error.cause == v1::ErrorCause::NeedsDisk).unwrap_or(error)
+    match require_disk(sandbox, action) {
+        Err(with_advice) if error.cause == v1::ErrorCause::NeedsDisk => with_advice,
+        _ => error,
+    }
 }
 
 /// Waits until a sandbox that was requested with this queue timeout has an agent, or the request is undone.
@@ -414,6 +424,7 @@ pub(super) async fn update(
 ) -> Result<v1::Sandbox, ApiError> {
     for _ in 0..UPDATE_ATTEMPTS {
         let Change { expiry, labels, envs, expiry_policy } = plan(&sandbox);
+        // `lifetime_end` is 0, which means never, unless the sandbox has a maximum lifetime.
         let expire_time = matches!(expiry, Some(Expiry::Never)).then_some(sandbox.lifetime_end);
         let (ttl, ttl_mode) = match expiry {
             Some(Expiry::After(ttl)) => (Some(ttl), v1::TtlMode::Capped),
@@ -468,7 +479,7 @@ pub(super) async fn confirm(
         if !sandbox.provisional {
             return Change::default();
         }
-        let labels = sandbox.labels.clone().into_iter().chain([started_now()]).collect();
+        let labels = started_now(sandbox.labels.clone());
         Change { expiry: Some(Expiry::After(ttl)), ..Change::labels(labels) }
     };
     update(client, sandbox, plan).await

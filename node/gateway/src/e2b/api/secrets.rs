@@ -15,7 +15,7 @@ use super::{paging, sandbox};
 use crate::error::ApiError;
 use crate::gateway::Gateway;
 use crate::request::auth::Caller;
-use crate::request::extract::{Json, Path, Query};
+use crate::request::extract::{Created, Json, Path, Query};
 
 const ID_PREFIX: &str = "sec_";
 /// Begins a reference to a secret in the value of a header.
@@ -106,14 +106,14 @@ struct NewSecret {
     other: OtherOptions,
 }
 
-async fn create(caller: Caller, Json(new): Json<NewSecret>) -> Result<(StatusCode, Json<Secret>), ApiError> {
+async fn create(caller: Caller, Json(new): Json<NewSecret>) -> Result<Created<Secret>, ApiError> {
     new.other.reject()?;
     let name = new.name.to_ascii_lowercase();
     if name.starts_with(ID_PREFIX) {
         return Err(ApiError::invalid("name", format_args!("must not begin with {ID_PREFIX}, as ids do")));
     }
     let version = Version { value: new.value, metadata: new.metadata };
-    Ok((StatusCode::CREATED, set(&caller, name, None, version).await?))
+    set(&caller, name, None, version).await.map(Created)
 }
 
 #[derive(Deserialize)]
@@ -130,7 +130,7 @@ async fn update(
     Json(version): Json<Version>,
 ) -> Result<Json<Secret>, ApiError> {
     let secret = find(&caller, &id).await?;
-    set(&caller, secret.name, Some(secret.secret_id), version).await
+    set(&caller, secret.name, Some(secret.secret_id), version).await.map(Json)
 }
 
 /// Without an id, the secret must be new.
@@ -139,7 +139,7 @@ async fn set(
     name: String,
     id: Option<String>,
     version: Version,
-) -> Result<Json<Secret>, ApiError> {
+) -> Result<Secret, ApiError> {
     let request = v1::SetSecretRequest {
         namespace: caller.namespace().to_owned(),
         name,
@@ -151,7 +151,7 @@ async fn set(
         request_id: String::new(),
     };
     let response = caller.client.set_secret(request).await.map_err(sandbox::in_e2b_terms)?;
-    Ok(Json(response.secret.unwrap_or_default().into()))
+    Ok(response.secret.unwrap_or_default().into())
 }
 
 async fn delete(caller: Caller, Path(id): Path<String>) -> Result<StatusCode, ApiError> {

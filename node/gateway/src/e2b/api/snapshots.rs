@@ -9,7 +9,6 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use axum::extract::State;
-use axum::http::StatusCode;
 use axum::response::Response;
 use sandkeeper_client::{ClientError, Reason, v1, versions};
 use serde::{Deserialize, Serialize};
@@ -18,16 +17,12 @@ use super::creation::{self, Creation};
 use super::paging::{MAX_LIMIT, Order, Paging};
 use super::sandbox::{self, Change, SNAPSHOT_PREFIX};
 use super::unsupported::{self, OtherOptions};
-use super::{catalog, fork};
+use super::{catalog, fork, label};
 use crate::error::ApiError;
 use crate::gateway::{Gateway, by_id};
 use crate::request::auth::Caller;
-use crate::request::extract::{Json, Path, Query};
+use crate::request::extract::{Created, Json, Path, Query};
 
-/// The snapshot's id in E2B's API: the name that it was given, or else its sandbox's name. It is set last.
-const ID_LABEL: &str = "sandkeeper/snapshot";
-/// The id of the sandbox that the snapshot was taken from.
-const SOURCE_LABEL: &str = "sandkeeper/snapshot-of";
 /// An unfinished snapshot expires after this time.
 const UNFINISHED_TTL: Duration = Duration::from_mins(10);
 const MAX_NAME_BYTES: usize = 128;
@@ -41,8 +36,8 @@ pub(super) struct Snapshot {
 }
 
 impl Snapshot {
-    fn of(sandbox: &v1::Sandbox) -> Self {
-        let id = sandbox.labels.get(ID_LABEL).cloned().unwrap_or_default();
+    fn from_sandbox(sandbox: &v1::Sandbox) -> Self {
+        let id = label::SNAPSHOT.get(&sandbox.labels).unwrap_or_default();
         Self { names: if id == sandbox.name { Vec::new() } else { vec![id.clone()] }, id }
     }
 }
@@ -62,7 +57,7 @@ pub(super) async fn create(
     creation: Creation,
     Path(id): Path<String>,
     Json(new): Json<NewSnapshot>,
-) -> Result<(StatusCode, Json<Snapshot>), ApiError> {
+) -> Result<Created<Snapshot>, ApiError> {
     new.other.reject()?;
     let source = sandbox::enter(&caller, &id).await?;
     fork::require_files(&caller, &source, ACTION).await?;
@@ -78,7 +73,7 @@ pub(super) async fn create(
     // A snapshot is kept even if its client has disconnected: it can be listed, and may have replaced another.
     let work = Box::pin(take(caller.clone(), source, name, snapshot_id, ttl, new.memory != Some(false)));
     let snapshot = creation.run(&gateway, &caller, Vec::new(), work).await?;
-    Ok((StatusCode::CREATED, Json(Snapshot::of(&snapshot))))
+    Ok(Created(Snapshot::from_sandbox(&snapshot)))
 }
 
 async fn require_memory(caller: &Caller, source: &v1::Sandbox) -> Result<(), ApiError> {
@@ -138,10 +133,10 @@ async fn take(
             }
         };
     }
-    let origin = sandbox::origin_label(&source);
-    let mut labels =
-        BTreeMap::from([(ID_LABEL.to_owned(), id.clone()), (SOURCE_LABEL.to_owned(), source.sandbox_id)]);
-    labels.extend(origin);
+    let mut labels = BTreeMap::new();
+    sandbox::inherit_origin(&mut labels, &source);
+    label::SNAPSHOT.set(&mut labels, id.clone());
+    label::SNAPSHOT_OF.set(&mut labels, source.sandbox_id);
     let plan = |snapshot: &v1::Sandbox| Change {
         expiry: Some(sandbox::Expiry::Never),
         // A create from the snapshot chooses its own.
@@ -150,26 +145,26 @@ async fn take(
     };
     let snapshot = sandbox::update(client, stopped, plan).await?;
     // The newest snapshot of a name replaces the others.
-    for older in named(&caller, &id).await?.iter().rev().skip(1) {
+    for older in with_id(&caller, &id).await?.iter().rev().skip(1) {
         remove(&caller, older).await?;
     }
     Ok(snapshot)
 }
 
 /// The snapshots with this id, oldest first. There are several only while one replaces another.
-pub(super) async fn named(caller: &Caller, id: &str) -> Result<Vec<v1::Sandbox>, ApiError> {
+pub(super) async fn with_id(caller: &Caller, id: &str) -> Result<Vec<v1::Sandbox>, ApiError> {
     if id.len() > MAX_NAME_BYTES {
         return Ok(Vec::new());
     }
     let paging = Paging::new(Order::Asc, Some(MAX_LIMIT), None)?.never_short();
-    Ok(paging.read(&caller.client, matching(caller, Some(id), None), is_snapshot).await?.sandboxes)
+    Ok(paging.read(&caller.client, list_request(caller, Some(id), None), is_snapshot).await?.sandboxes)
 }
 
-fn matching(caller: &Caller, id: Option<&str>, source: Option<&str>) -> v1::ListSandboxesRequest {
-    let labels = [(ID_LABEL, id), (SOURCE_LABEL, source)].into_iter();
+fn list_request(caller: &Caller, id: Option<&str>, source: Option<&str>) -> v1::ListSandboxesRequest {
+    let labels = [(label::SNAPSHOT.name, id), (label::SNAPSHOT_OF.name, source)].into_iter();
     v1::ListSandboxesRequest {
         namespace: caller.namespace().to_owned(),
-        selector: ID_LABEL.to_owned(),
+        selector: label::SNAPSHOT.name.to_owned(),
         label_selector: labels.filter_map(|(key, value)| Some((key.to_owned(), value?.to_owned()))).collect(),
         ..Default::default()
     }
@@ -200,13 +195,13 @@ pub(super) struct Filter {
 pub(super) async fn list(caller: Caller, Query(filter): Query<Filter>) -> Result<Response, ApiError> {
     let paging = Paging::new(Order::Desc, filter.limit, filter.next_token.as_deref())?;
     let request =
-        matching(&caller, filter.name.as_deref().map(without_default_tag), filter.sandbox_id.as_deref());
-    Ok(paging.read(&caller.client, request, is_snapshot).await?.respond(Snapshot::of))
+        list_request(&caller, filter.name.as_deref().map(without_default_tag), filter.sandbox_id.as_deref());
+    Ok(paging.read(&caller.client, request, is_snapshot).await?.respond(Snapshot::from_sandbox))
 }
 
 /// Returns false if there is no such snapshot.
 pub(super) async fn delete(caller: &Caller, id: &str) -> Result<bool, ApiError> {
-    let snapshots = named(caller, without_default_tag(id)).await?;
+    let snapshots = with_id(caller, without_default_tag(id)).await?;
     for snapshot in &snapshots {
         remove(caller, snapshot).await?;
     }

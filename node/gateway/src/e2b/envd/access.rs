@@ -12,7 +12,7 @@ use sandkeeper_transport::shares::Claim;
 use super::connect::EnvdError;
 use crate::admission::Admission;
 use crate::error::ApiError;
-use crate::gateway::{Gateway, Known, by_id};
+use crate::gateway::{Gateway, SandboxFacts, by_id};
 use crate::request::auth::{header, verify_issued};
 use crate::request::host::Addressed;
 use crate::tokens::signing::{Issuer, Purpose};
@@ -39,7 +39,7 @@ impl SandboxAccess {
         issuer: &Issuer,
         user: String,
     ) -> Result<Self, EnvdError> {
-        let Known { namespace, template } = gateway.known(sandbox_id).await?;
+        let SandboxFacts { namespace, template } = gateway.sandbox_facts(sandbox_id).await?;
         admission.admit(Claim::namespace(&namespace))?;
         let client = gateway.acting_for(&namespace, &format!("sandbox {sandbox_id}"), issuer)?;
         Ok(Self { client, sandbox: by_id(sandbox_id), template, user })
@@ -67,7 +67,7 @@ impl FromRequestParts<Gateway> for SandboxAccess {
         };
         gateway.identities().signers.remember(sandbox_id, token);
         Self::granted(
-            Admission::of(&parts.extensions),
+            Admission::from_extensions(&parts.extensions),
             gateway,
             sandbox_id,
             &issuer,

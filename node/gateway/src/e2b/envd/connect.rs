@@ -129,7 +129,7 @@ impl<S: Send + Sync> FromRequest<S> for Incoming {
     type Rejection = Infallible;
 
     async fn from_request(request: Request, _: &S) -> Result<Self, Infallible> {
-        let admission = Admission::of(request.extensions());
+        let admission = Admission::from_extensions(request.extensions());
         Ok(Self {
             body: request.into_body().into_data_stream(),
             decoder: Decoder::default(),

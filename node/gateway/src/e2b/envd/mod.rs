@@ -4,6 +4,7 @@ mod access;
 mod connect;
 mod envelope;
 mod files;
+mod home;
 mod process;
 
 use axum::Router;

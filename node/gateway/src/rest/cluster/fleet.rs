@@ -9,7 +9,7 @@ use crate::error::ApiError;
 use crate::request::auth::Caller;
 use crate::request::extract::{Json, Path, Query};
 use crate::rest::call::{NoQuery, PageQuery};
-use crate::rest::json::values::{Time, all, enumeration};
+use crate::rest::json::values::{Time, convert_all, enumeration};
 use crate::rest::operation::{Operation, operations};
 
 pub(in crate::rest) fn routes() -> Vec<Operation> {
@@ -80,13 +80,13 @@ struct HostDir {
 
 impl From<v1::Agent> for Agent {
     fn from(wire: v1::Agent) -> Self {
-        let status = AgentStatus::of(wire.status());
+        let status = AgentStatus::from_wire(wire.status());
         let v1::Capabilities { features, runtime_classes } = wire.capabilities.unwrap_or_default();
         Self {
             id: wire.agent_id,
             status,
             reason: wire.reason,
-            lost_since: Time::of(wire.lost_since),
+            lost_since: Time::from_nanos(wire.lost_since),
             connected: wire.connected,
             cordoned: wire.cordoned,
             draining: wire.drain.is_some(),
@@ -126,7 +126,7 @@ async fn list_agents(caller: Caller, Query(query): Query<PageQuery>) -> Result<J
         let PageQuery { page_size, page_token } = query;
         caller.client.list_agents_page(v1::ListAgentsRequest { page_size, page_token, read: None }).await?
     };
-    Ok(Json(AgentList { agents: all(page.agents), next_page_token: page.next_page_token }))
+    Ok(Json(AgentList { agents: convert_all(page.agents), next_page_token: page.next_page_token }))
 }
 
 /// Get an agent
@@ -191,6 +191,6 @@ async fn get_capacity(
         revision: found.revision,
         agent_count,
         lost_agent_count,
-        agents: all(agents),
+        agents: convert_all(agents),
     }))
 }

@@ -53,7 +53,7 @@ async fn whoami(caller: Caller, _query: Query<NoQuery>) -> Result<Json<Identity>
         grants: found.grants().map(|grant| lower_case(grant.as_str_name(), "GRANT_")).collect(),
         name: found.name,
         namespace: found.namespace,
-        expire_time: Time::of(found.expire_time),
+        expire_time: Time::from_nanos(found.expire_time),
         secured: found.secured,
     }))
 }
@@ -91,10 +91,10 @@ struct Backups {
 }
 
 impl Backups {
-    fn of(status: v1::BackupStatus) -> Self {
+    fn from_wire(status: v1::BackupStatus) -> Self {
         Self {
             condition: lower_case(status.condition().as_str_name(), "BACKUP_CONDITION_"),
-            last_time: Time::of(status.last_time),
+            last_time: Time::from_nanos(status.last_time),
             warning: status.warning,
         }
     }
@@ -182,6 +182,7 @@ async fn get_cluster(
     members.sort_by(|a, b| a.name.cmp(&b.name));
     let statuses = || members.iter().filter_map(|member| member.status.as_ref());
     let newest = statuses().map(|status| status.revision).max().unwrap_or_default();
+    // A member that is cut off may still name an earlier leader, so the highest term decides.
     let leader = statuses().filter(|status| !status.leader.is_empty()).max_by_key(|status| status.term);
     let leader = leader.map_or(&status.leader, |status| &status.leader);
     let leader = if has_quorum { leader.clone() } else { String::new() };
@@ -205,7 +206,7 @@ async fn get_cluster(
         secured,
         problems,
         members,
-        backups: backups.map(Backups::of),
+        backups: backups.map(Backups::from_wire),
     }))
 }
 
@@ -214,13 +215,14 @@ async fn probe(client: &Client, member: &v1::Member) -> Member {
         name: member.name.clone(),
         node_id: member.node_id.clone(),
         api_address: member.api_address.clone(),
-        role: MemberRole::of(member.role()),
+        role: MemberRole::from_wire(member.role()),
         state: "unreachable".to_owned(),
         error,
         lag: None,
         status: None,
     };
     let found = match async { client.on_server(&member.api_address)?.status().await }.await {
+        // Another node may have taken over the member's address.
         Ok(found) if found.node_id == member.node_id => found,
         Ok(_) => return unreachable(format!("another node responds at {}", member.api_address)),
         Err(ClientError::Unreachable(failures)) if !failures.is_empty() => {
@@ -281,6 +283,7 @@ fn problems(members: &[Member], has_quorum: bool, is_unconfirmed: bool) -> Vec<P
                 format!("The disk of {name} is nearly full. Free up disk space."),
             );
         }
+        // Digests are comparable only at the same revision.
         let differs = |other: &MemberStatus| {
             other.revision == status.revision
                 && (&other.history_digest, &other.state_digest)

@@ -8,7 +8,7 @@ use crate::error::ApiError;
 use crate::request::auth::Caller;
 use crate::request::extract::{IdempotencyKey, Json, Path, Query, Seconds};
 use crate::rest::call::NoQuery;
-use crate::rest::json::values::{Time, all, enumeration, lower_case};
+use crate::rest::json::values::{Time, convert_all, enumeration, lower_case};
 use crate::rest::operation::{Operation, operations};
 
 pub(in crate::rest) fn routes() -> Vec<Operation> {
@@ -42,12 +42,12 @@ impl From<v1::Token> for Token {
     fn from(wire: v1::Token) -> Self {
         Self {
             role: lower_case(wire.role().as_str_name(), "ROLE_"),
-            grants: wire.grants().filter_map(Grant::of).collect(),
+            grants: wire.grants().filter_map(Grant::from_wire).collect(),
             name: wire.name,
             namespace: wire.namespace,
             state: wire.state,
-            create_time: Time::of(wire.create_time),
-            expire_time: Time::of(wire.expire_time),
+            create_time: Time::from_nanos(wire.create_time),
+            expire_time: Time::from_nanos(wire.expire_time),
             secret: None,
         }
     }
@@ -63,7 +63,9 @@ struct TokenList {
 /// List all tokens
 #[cfg_attr(test, utoipa::path(get, path = "/v1/tokens", tag = "tokens", responses((status = 200, body = TokenList))))]
 async fn list_tokens(caller: Caller, _query: Query<NoQuery>) -> Result<Json<TokenList>, ApiError> {
-    Ok(Json(TokenList { tokens: all(caller.client.list_tokens(v1::ReadOptions::default()).await?.tokens) }))
+    Ok(Json(TokenList {
+        tokens: convert_all(caller.client.list_tokens(v1::ReadOptions::default()).await?.tokens),
+    }))
 }
 
 #[derive(Deserialize)]
@@ -109,7 +111,7 @@ async fn create_token(
         TokenRole::Viewer => v1::Role::Viewer,
     };
     let role = role.into();
-    let grants = all(grants);
+    let grants = convert_all(grants);
     let ttl = ttl.map(Into::into);
     let request = v1::CreateTokenRequest { name, role, namespace, grants, ttl, ..Default::default() };
     let created = caller.client.create_token(request).await?;

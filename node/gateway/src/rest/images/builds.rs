@@ -14,7 +14,7 @@ use crate::rest::call::Call;
 use crate::rest::call::Namespace;
 use crate::rest::json::options::BuildOptions;
 use crate::rest::json::spec::SandboxSpec;
-use crate::rest::json::values::{Time, all, enumeration};
+use crate::rest::json::values::{Time, convert_all, enumeration};
 use crate::rest::operation::{Operation, operations};
 
 pub(in crate::rest) fn routes() -> Vec<Operation> {
@@ -60,7 +60,7 @@ impl From<v1::Build> for Build {
         let failure =
             |v1::BuildFailure { message, line, exit_code }| BuildFailure { message, line, exit_code };
         Self {
-            status: BuildStatus::of(wire.status()),
+            status: BuildStatus::from_wire(wire.status()),
             id: wire.build_id,
             namespace: wire.namespace,
             images: wire.images,
@@ -72,7 +72,7 @@ impl From<v1::Build> for Build {
             sandbox_id: wire.sandbox_id,
             agent_id: wire.agent_id,
             create_time: Time(wire.create_time),
-            finish_time: Time::of(wire.finish_time),
+            finish_time: Time::from_nanos(wire.finish_time),
         }
     }
 }
@@ -157,6 +157,7 @@ async fn start_build(
     IdempotencyKey(key): IdempotencyKey,
     Json(new): Json<NewBuild>,
 ) -> Result<(StatusCode, Json<Build>), ApiError> {
+    // Without a key, the id is left empty, and a new one is generated.
     let id = if key.is_empty() { key } else { id_for(&call.namespace, &key) };
     let login = |(host, RegistryLogin { username, password, kind })| {
         let kind = match kind {
@@ -221,7 +222,7 @@ async fn list_builds(call: Call<ListQuery>) -> Result<Json<BuildPage>, ApiError>
     let ListQuery { page_size, page_token } = call.query;
     let request = v1::ListBuildsRequest { namespace, page_size, page_token, ..Default::default() };
     let page = call.caller.client.list_builds_page(request).await?;
-    Ok(Json(BuildPage { builds: all(page.builds), next_page_token: page.next_page_token }))
+    Ok(Json(BuildPage { builds: convert_all(page.builds), next_page_token: page.next_page_token }))
 }
 
 /// Get a build
@@ -267,7 +268,12 @@ struct BuildLogEntry {
 
 impl From<v1::BuildLogEntry> for BuildLogEntry {
     fn from(wire: v1::BuildLogEntry) -> Self {
-        Self { time: Time(wire.time), kind: BuildLogKind::of(wire.kind()), line: wire.line, text: wire.text }
+        Self {
+            time: Time(wire.time),
+            kind: BuildLogKind::from_wire(wire.kind()),
+            line: wire.line,
+            text: wire.text,
+        }
     }
 }
 
@@ -281,7 +287,7 @@ async fn read_build_log(call: Call<LogQuery>, Path(build): Path<String>) -> Resu
     Ok(Json(BuildLog {
         build: part.build.unwrap_or_default().into(),
         next_offset: offset.saturating_add(part.entries.len() as u64),
-        entries: all(part.entries),
+        entries: convert_all(part.entries),
         end: part.end,
     }))
 }

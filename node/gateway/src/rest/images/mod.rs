@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use super::call::Call;
 #[cfg(test)]
 use super::call::Namespace;
-use super::json::values::{Time, all};
+use super::json::values::{Time, convert_all};
 use super::operation::{Operation, operations};
 use crate::error::ApiError;
 use crate::request::extract::{IdempotencyKey, Json, Path};
@@ -38,7 +38,15 @@ struct Image {
 impl From<v1::Image> for Image {
     fn from(wire: v1::Image) -> Self {
         let v1::Image { namespace, name, digest, media_type, size_bytes, create_time, shared } = wire;
-        Self { namespace, name, digest, media_type, size_bytes, create_time: Time::of(create_time), shared }
+        Self {
+            namespace,
+            name,
+            digest,
+            media_type,
+            size_bytes,
+            create_time: Time::from_nanos(create_time),
+            shared,
+        }
     }
 }
 
@@ -74,7 +82,7 @@ async fn list_images(call: Call<ListQuery>) -> Result<Json<ImagePage>, ApiError>
     let ListQuery { repository, page_size, page_token } = call.query;
     let request = v1::ListImagesRequest { namespace, repository, page_size, page_token, read: None };
     let page = call.caller.client.list_images_page(request).await?;
-    Ok(Json(ImagePage { images: all(page.images), next_page_token: page.next_page_token }))
+    Ok(Json(ImagePage { images: convert_all(page.images), next_page_token: page.next_page_token }))
 }
 
 /// Get an image

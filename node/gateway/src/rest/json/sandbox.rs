@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::options::SandboxOptions;
 use super::spec::{Egress, FailurePolicy, IdlePolicy, Mode, Mount, NetworkMode, Probe, Resources};
-use super::values::{Time, all, enumeration};
+use super::values::{Time, convert_all, enumeration};
 use crate::request::extract::{Json, Seconds};
 
 /// The life cycle phase. A sandbox whose command ended with code 0 is `exited`, and with any other code `failed`.
@@ -45,7 +45,7 @@ impl Phase {
     ];
 
     /// None for a phase that only a later release knows.
-    pub(in crate::rest) fn of(sandbox: &v1::Sandbox) -> Option<Self> {
+    pub(in crate::rest) fn from_sandbox(sandbox: &v1::Sandbox) -> Option<Self> {
         let (phase, _) = Self::WIRE.into_iter().find(|(_, wire)| *wire == sandbox.phase())?;
         Some(if phase == Self::Failed && sandbox.exit_code == Some(0) { Self::Exited } else { phase })
     }
@@ -158,11 +158,11 @@ impl Sandbox {
 impl From<v1::Sandbox> for Sandbox {
     fn from(wire: v1::Sandbox) -> Self {
         Self {
-            phase: Phase::of(&wire),
-            suspension: Suspension::of(wire.suspension()),
-            mode: Mode::of(wire.mode()),
-            failure_policy: FailurePolicy::of(wire.failure_policy()),
-            network: NetworkMode::of(wire.network()),
+            phase: Phase::from_sandbox(&wire),
+            suspension: Suspension::from_wire(wire.suspension()),
+            mode: Mode::from_wire(wire.mode()),
+            failure_policy: FailurePolicy::from_wire(wire.failure_policy()),
+            network: NetworkMode::from_wire(wire.network()),
             id: wire.sandbox_id,
             namespace: wire.namespace,
             name: wire.name,
@@ -177,9 +177,9 @@ impl From<v1::Sandbox> for Sandbox {
             generation: wire.generation,
             restart_count: wire.restart_count,
             endpoints: wire.endpoints,
-            create_time: Time::of(wire.create_timestamp),
-            start_time: Time::of(wire.running_timestamp),
-            expire_time: Time::of(wire.expire_time),
+            create_time: Time::from_nanos(wire.create_timestamp),
+            start_time: Time::from_nanos(wire.running_timestamp),
+            expire_time: Time::from_nanos(wire.expire_time),
             template: wire.template,
             warm: wire.warm,
             golden: wire.golden,
@@ -210,7 +210,7 @@ impl From<v1::Sandbox> for Sandbox {
             no_init: wire.no_init,
             allow_setuid: wire.allow_setuid,
             options: wire.options.map(SandboxOptions),
-            volumes: all(wire.volumes),
+            volumes: convert_all(wire.volumes),
         }
     }
 }

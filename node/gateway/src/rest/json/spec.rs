@@ -250,8 +250,8 @@ impl From<v1::CreateSandboxRequest> for SandboxSpec {
     fn from(wire: v1::CreateSandboxRequest) -> Self {
         let owned = |v1::OwnedVolume { size_bytes, from_snapshot }| OwnedVolume { size_bytes, from_snapshot };
         Self {
-            failure_policy: FailurePolicy::of(wire.failure_policy()),
-            network: NetworkMode::of(wire.network()),
+            failure_policy: FailurePolicy::from_wire(wire.failure_policy()),
+            network: NetworkMode::from_wire(wire.network()),
             ttl: match wire.expiry {
                 Some(Expiry::Ttl(ttl)) => Seconds::from_wire(Some(ttl)),
                 _ => None,
@@ -363,7 +363,7 @@ impl From<v1::IdlePolicy> for IdlePolicy {
     fn from(wire: v1::IdlePolicy) -> Self {
         Self {
             timeout: Seconds::from_wire(wire.timeout).unwrap_or_default(),
-            action: IdleAction::of(wire.action()),
+            action: IdleAction::from_wire(wire.action()),
         }
     }
 }

@@ -14,7 +14,7 @@ pub(crate) struct Time(pub i64);
 
 impl Time {
     /// The time of these Unix nanoseconds, where 0 means none.
-    pub(crate) fn of(nanos: i64) -> Option<Self> {
+    pub(crate) fn from_nanos(nanos: i64) -> Option<Self> {
         (nanos != 0).then_some(Self(nanos))
     }
 }
@@ -47,7 +47,7 @@ macro_rules! enumeration {
         }
 
         impl $name {
-            pub(in crate::rest) fn of(wire: sandkeeper_client::v1::$name) -> Option<Self> {
+            pub(in crate::rest) fn from_wire(wire: sandkeeper_client::v1::$name) -> Option<Self> {
                 match wire {
                     sandkeeper_client::v1::$name::Unspecified => None,
                     $(sandkeeper_client::v1::$name::$variant => Some(Self::$variant)),*
@@ -77,7 +77,7 @@ pub(in crate::rest) fn items(list: &str) -> impl Iterator<Item = &str> {
 }
 
 /// Converts every element.
-pub(in crate::rest) fn all<T, U: From<T>>(values: Vec<T>) -> Vec<U> {
+pub(in crate::rest) fn convert_all<T, U: From<T>>(values: Vec<T>) -> Vec<U> {
     values.into_iter().map(U::from).collect()
 }
 

@@ -9,7 +9,7 @@ use self::quotas::Quota;
 use super::call::Call;
 #[cfg(test)]
 use super::call::Namespace;
-use super::json::values::{Time, all};
+use super::json::values::{Time, convert_all};
 use super::operation::{Operation, operations};
 use crate::error::ApiError;
 use crate::request::auth::Caller;
@@ -145,5 +145,10 @@ async fn get_usage(call: Call<UsageQuery>) -> Result<Json<UsageReport>, ApiError
     let request = v1::GetUsageRequest { namespace, since, until, step: step.into(), page_token, read: None };
     let v1::GetUsageResponse { since, until, records, next_page_token, .. } =
         call.caller.client.get_usage_page(request).await?;
-    Ok(Json(UsageReport { since: Time(since), until: Time(until), records: all(records), next_page_token }))
+    Ok(Json(UsageReport {
+        since: Time(since),
+        until: Time(until),
+        records: convert_all(records),
+        next_page_token,
+    }))
 }

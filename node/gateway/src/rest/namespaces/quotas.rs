@@ -217,7 +217,9 @@ struct Unset(Vec<String>);
 impl Unset {
     /// The new value of a limit. A limit that is `null` is added to the names.
     fn value<T>(&mut self, name: &str, change: Option<Option<T>>) -> Option<T> {
-        self.0.extend(matches!(change, Some(None)).then(|| name.to_owned()));
+        if matches!(change, Some(None)) {
+            self.0.push(name.to_owned());
+        }
         change.flatten()
     }
 

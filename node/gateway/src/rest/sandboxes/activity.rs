@@ -10,7 +10,7 @@ use crate::request::extract::{Json, Path, Seconds};
 use crate::rest::call::Call;
 #[cfg(test)]
 use crate::rest::call::Namespace;
-use crate::rest::json::values::{Time, all, enumeration};
+use crate::rest::json::values::{Time, convert_all, enumeration};
 use crate::rest::operation::{Operation, operations};
 
 pub(in crate::rest) fn routes() -> Vec<Operation> {
@@ -49,8 +49,8 @@ struct ActivityEntry {
 
 impl From<v1::ActivityEntry> for ActivityEntry {
     fn from(wire: v1::ActivityEntry) -> Self {
-        let kind = ActivityKind::of(wire.kind());
-        let status = ActivityStatus::of(wire.status());
+        let kind = ActivityKind::from_wire(wire.kind());
+        let status = ActivityStatus::from_wire(wire.status());
         let start_time = Time(wire.start_time);
         let duration = Seconds::from_wire(wire.duration);
         let v1::ActivityEntry { id, subject, exit_code, output, output_truncated, size_bytes, error, .. } =
@@ -108,7 +108,11 @@ async fn get_activity(
         ..Default::default()
     };
     let found = call.client().activity(request).await?;
-    Ok(Json(Activity { entries: all(found.entries), truncated: found.truncated, warnings: found.warnings }))
+    Ok(Json(Activity {
+        entries: convert_all(found.entries),
+        truncated: found.truncated,
+        warnings: found.warnings,
+    }))
 }
 
 /// Delete a sandbox's activity and the kept end of its log

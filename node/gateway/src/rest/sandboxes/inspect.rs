@@ -63,7 +63,7 @@ async fn explain_sandbox(call: Call, Path(sandbox): Path<String>) -> Result<Json
     Ok(Json(Explanation {
         sandbox: found.sandbox.unwrap_or_default().into(),
         summary: found.summary,
-        since: Time::of(found.since),
+        since: Time::from_nanos(found.since),
         queue_position: (found.queue_position > 0).then_some(found.queue_position),
         advice: found.advice,
         agents: found.agents.into_iter().map(shortage).collect(),
@@ -129,7 +129,7 @@ async fn get_stats(call: Call<StatsQuery>, Path(sandbox): Path<String>) -> Resul
     let stats = call.client().stats_with(request).await?.stats.unwrap_or_default();
     let disk = |v1::DiskUsage { path, used_bytes, size_bytes }| DiskUsage { path, used_bytes, size_bytes };
     Ok(Json(Stats {
-        time: Time::of(stats.time),
+        time: Time::from_nanos(stats.time),
         cpu_time: Seconds::from_wire(stats.cpu_time),
         cpu_millis: stats.cpu_millis,
         memory_bytes: stats.memory_bytes,

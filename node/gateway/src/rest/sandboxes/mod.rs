@@ -20,7 +20,7 @@ use super::call::Namespace;
 use super::call::{Call, is_id};
 use super::json::sandbox::{Phase, Sandbox};
 use super::json::spec::{Egress, FailurePolicy, SandboxSpec};
-use super::json::values::{Time, all, items, mask, present};
+use super::json::values::{Time, convert_all, items, mask, present};
 use super::operation::{Operation, operations};
 use crate::error::ApiError;
 use crate::request::extract::{IdempotencyKey, Json, Path, Seconds};
@@ -84,8 +84,7 @@ async fn create_sandbox(
 /// The name depends only on the request id, so that a retry at any gateway is the same request.
 fn generated_name(request_id: &str) -> String {
     let hash = digest(&SHA256, request_id.as_bytes());
-    let number = hash.as_ref().iter().take(8).fold(0, |number, byte| number << 8 | u64::from(*byte));
-    format!("sandbox-{number:016x}")
+    format!("sandbox-{}", hex::encode(&hash.as_ref()[..8]))
 }
 
 #[derive(Default, Deserialize)]
@@ -140,10 +139,15 @@ async fn list_sandboxes(call: Call<ListQuery>) -> Result<Json<SandboxList>, ApiE
     };
     let mut page = call.caller.client.list(request).await?;
     // The cluster does not distinguish `exited` from `failed`.
-    page.sandboxes
-        .retain(|found| phases.is_empty() || Phase::of(found).is_some_and(|it| phases.contains(&it)));
+    page.sandboxes.retain(|found| {
+        phases.is_empty() || Phase::from_sandbox(found).is_some_and(|it| phases.contains(&it))
+    });
     let revision = page.header.unwrap_or_default().revision;
-    Ok(Json(SandboxList { sandboxes: all(page.sandboxes), next_page_token: page.next_page_token, revision }))
+    Ok(Json(SandboxList {
+        sandboxes: convert_all(page.sandboxes),
+        next_page_token: page.next_page_token,
+        revision,
+    }))
 }
 
 /// Get a sandbox

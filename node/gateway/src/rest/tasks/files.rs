@@ -15,7 +15,7 @@ use crate::request::extract::{Json, Path};
 #[cfg(test)]
 use crate::rest::call::Namespace;
 use crate::rest::call::{Call, NoIdempotencyKey};
-use crate::rest::json::values::{Time, all, enumeration};
+use crate::rest::json::values::{Time, convert_all, enumeration};
 use crate::rest::operation::{Operation, operations};
 use crate::transfer::{self, Gathered};
 
@@ -47,7 +47,7 @@ struct FileInfo {
 
 impl From<v1::FileInfo> for FileInfo {
     fn from(wire: v1::FileInfo) -> Self {
-        let r#type = FileType::of(wire.r#type());
+        let r#type = FileType::from_wire(wire.r#type());
         let mode = format!("{:04o}", wire.mode);
         let v1::FileInfo { path, name, size_bytes, uid, gid, owner, group, modify_time, link_target, .. } =
             wire;
@@ -170,6 +170,7 @@ async fn write_file(
         let mut content = (&mut content).fuse();
         let mut batch = FileBatch::default();
         match transfer::gather(&mut content).await? {
+            // A small file travels with the start of its task, which saves round trips.
             Gathered::Whole(whole) if batch.push(path, whole.clone()) => {
                 let writing = Box::pin(call.client().write_files(&open, &batch));
                 let mut written = transfer::installed(writing).await??;
@@ -265,7 +266,7 @@ struct FileList {
 async fn list_files(call: Call<ListQuery>, Path(sandbox): Path<String>) -> Result<Json<FileList>, ApiError> {
     let file = Some(file_ref(&call, sandbox, &call.query.path, &call.query.user));
     let found = call.client().list_files(v1::ListFilesRequest { file, depth: call.query.depth }).await?;
-    Ok(Json(FileList { files: all(found.files), truncated: found.truncated }))
+    Ok(Json(FileList { files: convert_all(found.files), truncated: found.truncated }))
 }
 
 #[derive(Deserialize)]

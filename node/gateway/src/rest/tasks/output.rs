@@ -15,7 +15,7 @@ use serde_json::json;
 use crate::error::ApiError;
 use crate::request::extract::Seconds;
 use crate::rest::json::values::enumeration;
-use crate::rest::sse::named;
+use crate::rest::sse::named_event;
 
 enumeration! {
     /// The limit that ended a process.
@@ -84,8 +84,8 @@ impl From<v1::ProcessUsage> for ProcessUsage {
             cpu_time: Seconds::from_wire(wire.cpu_time),
             peak_memory_bytes: wire.peak_memory_bytes,
             signal: wire.signal,
-            limit: ProcessLimit::of(wire.limit()),
-            sandbox_end: SandboxEnd::of(wire.sandbox_end()),
+            limit: ProcessLimit::from_wire(wire.limit()),
+            sandbox_end: SandboxEnd::from_wire(wire.sandbox_end()),
         }
     }
 }
@@ -130,7 +130,7 @@ impl Running {
             let exit_code = loop {
                 let event = self.next().await?;
                 if self.output.skipped() > skipped {
-                    yield named("skipped", &json!({"bytes": self.output.skipped() - skipped}));
+                    yield named_event("skipped", &json!({"bytes": self.output.skipped() - skipped}));
                     skipped = self.output.skipped();
                 }
                 let (index, chunk) = match event {
@@ -140,14 +140,14 @@ impl Running {
                 };
                 let data = encoding.encode_chunk(&mut held[index], &chunk);
                 let offset = self.output.offset().saturating_sub(held[index].len() as u64);
-                yield named(NAMES[index], &json!({"data": data})).id(offset.to_string());
+                yield named_event(NAMES[index], &json!({"data": data})).id(offset.to_string());
             };
             for (name, rest) in NAMES.into_iter().zip(held) {
                 if !rest.is_empty() {
-                    yield named(name, &json!({"data": encoding.encode(&rest)}));
+                    yield named_event(name, &json!({"data": encoding.encode(&rest)}));
                 }
             }
-            yield named("exit", &json!({"exit_code": exit_code, "usage": self.usage()}));
+            yield named_event("exit", &json!({"exit_code": exit_code, "usage": self.usage()}));
         }
     }
 }

@@ -19,7 +19,7 @@ use crate::request::extract::{Json, Path, Seconds};
 #[cfg(test)]
 use crate::rest::call::Namespace;
 use crate::rest::call::{Call, NoIdempotencyKey};
-use crate::rest::json::values::{Time, all};
+use crate::rest::json::values::{Time, convert_all};
 use crate::rest::operation::{Operation, operations};
 use crate::rest::sse::{LAST_EVENT_ID, respond};
 
@@ -55,7 +55,7 @@ impl From<v1::Process> for Process {
     fn from(wire: v1::Process) -> Self {
         let v1::Process { process_id: id, name, pid, command, uid, detached, autostart, exit_code, .. } =
             wire;
-        let start_time = Time::of(wire.start_time);
+        let start_time = Time::from_nanos(wire.start_time);
         let usage = wire.usage.map(Into::into);
         Self { id, name, pid, command, uid, start_time, detached, autostart, exit_code, usage }
     }
@@ -145,7 +145,7 @@ struct ProcessList {
     responses((status = 200, body = ProcessList))))]
 async fn list_processes(call: Call, Path(sandbox): Path<String>) -> Result<Json<ProcessList>, ApiError> {
     let found = call.client().list_processes(call.sandbox(sandbox)).await?;
-    Ok(Json(ProcessList { processes: all(found.processes) }))
+    Ok(Json(ProcessList { processes: convert_all(found.processes) }))
 }
 
 #[derive(Deserialize)]

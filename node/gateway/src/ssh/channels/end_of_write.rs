@@ -44,7 +44,9 @@ impl Readers {
     fn end_of_write(&self) {
         let sessions = self.0.lock();
         let mut reading = sessions.values().filter(|gone| !gone.is_cancelled());
-        if let (Some(only), None) = (reading.next(), reading.next()) {
+        if let Some(only) = reading.next()
+            && reading.next().is_none()
+        {
             only.cancel();
         }
     }
@@ -53,5 +55,10 @@ impl Readers {
 /// Returns true if `message` is russh's report of an unknown request.
 pub(in crate::ssh) fn intercept_log(message: &str) -> bool {
     let Some(request) = message.strip_prefix(UNKNOWN_REQUEST) else { return false };
-    CURRENT.try_with(|readers| (request == END_OF_WRITE).then(|| readers.end_of_write())).is_ok()
+    let in_connection = CURRENT.try_with(|readers| {
+        if request == END_OF_WRITE {
+            readers.end_of_write();
+        }
+    });
+    in_connection.is_ok()
 }

@@ -9,7 +9,7 @@ use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
 /// How long the box may take to read what the client sent before it closed the channel.
-const LINGER: Duration = Duration::from_secs(30);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Copies bytes in both directions until both have ended or one fails. `closed` reports that the client has closed the
 /// channel.
@@ -34,14 +34,14 @@ pub(in crate::ssh) async fn forward(
         closed.cancel();
         std::future::pending::<()>().await;
     };
-    let linger = async {
+    let drain_timeout = async {
         closed.cancelled().await;
-        sleep(LINGER).await;
+        sleep(DRAIN_TIMEOUT).await;
     };
     tokio::select! {
         _ = download => {}
         () = upload => {}
-        () = linger => {}
+        () = drain_timeout => {}
     }
     let _ = to_client.close().await;
 }

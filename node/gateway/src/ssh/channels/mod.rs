@@ -16,8 +16,8 @@ use sandkeeper_client::{Client, v1};
 pub(super) use self::end_of_write::{Readers, intercept_log};
 pub(super) use self::forward::forward;
 pub(super) use self::output::Output;
-pub(super) use self::reverse::{Forward, REVERSE_CHANNELS, Reverse};
-pub(super) use self::session::{Link, Request, Session};
+pub(super) use self::reverse::{Forward, MAX_REVERSE_CHANNELS, Reverse};
+pub(super) use self::session::{Link, NewSession, Request, Session};
 pub(super) use self::variables::Addresses;
 
 /// How many messages russh queues for one channel. A full queue blocks the whole connection, and while a channel's input

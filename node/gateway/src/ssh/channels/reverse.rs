@@ -9,8 +9,9 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use russh::server::{Handle, Msg};
 use russh::{Channel, ChannelId};
+use sandkeeper_async::Backoff;
 use sandkeeper_client::{Client, ClientError, Code, Incoming, ListenAddress, Listener, Reason};
-use sandkeeper_transport::shares::Permit;
+use sandkeeper_transport::shares::{Full, Permit};
 use tokio::sync::Semaphore;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
@@ -21,9 +22,9 @@ use crate::gateway::Gateway;
 use crate::ssh::messages::describe;
 
 /// The most listeners of a connection.
-const LISTENERS: usize = 64;
+const MAX_LISTENERS: usize = 64;
 /// The most channels that they have open. Further connections wait in the box.
-pub(in crate::ssh) const REVERSE_CHANNELS: usize = 256;
+pub(in crate::ssh) const MAX_REVERSE_CHANNELS: usize = 256;
 /// How long the box may take to confirm that a listener is closed.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The pause before a listener that has ended with its box is opened again. It doubles after each failure.
@@ -43,8 +44,22 @@ pub(in crate::ssh) enum Forward {
     Agent(String),
 }
 
-/// Counts a listener or a channel towards the gateway's limit. The error is for the user.
-type Admit = Box<dyn Fn() -> Result<Permit, String> + Send + Sync>;
+/// Counts a listener or a channel towards the gateway's limit.
+type Admit = Box<dyn Fn() -> Result<Permit, Full> + Send + Sync>;
+
+/// Why a listener is not opened. The text is for the user.
+#[derive(Debug, thiserror::Error)]
+pub(in crate::ssh) enum ListenRefusal {
+    #[error(
+        "the connection has reached its limit of {MAX_LISTENERS} remote forwards; cancel some, or open another connection"
+    )]
+    TooManyListeners,
+    #[error(transparent)]
+    Full(#[from] Full),
+    /// With the cluster's error, as [`describe`] words it.
+    #[error("{0}")]
+    Cluster(String),
+}
 
 /// The listeners of one connection, and their channels.
 pub(in crate::ssh) struct Reverse {
@@ -56,7 +71,7 @@ pub(in crate::ssh) struct Reverse {
     listeners: Mutex<HashMap<Forward, OpenListener>>,
     wants_agent: AtomicBool,
     /// Held while a session looks for the agent's socket, so that a box gets only one.
-    agent_turn: tokio::sync::Mutex<()>,
+    agent_lock: tokio::sync::Mutex<()>,
     slots: Arc<Semaphore>,
     /// Each token is cancelled when the client closes its channel.
     channels: Mutex<HashMap<ChannelId, CancellationToken>>,
@@ -92,23 +107,20 @@ impl Reverse {
             admit,
             listeners: Mutex::default(),
             wants_agent: AtomicBool::new(false),
-            agent_turn: tokio::sync::Mutex::default(),
-            slots: Arc::new(Semaphore::new(REVERSE_CHANNELS)),
+            agent_lock: tokio::sync::Mutex::default(),
+            slots: Arc::new(Semaphore::new(MAX_REVERSE_CHANNELS)),
             channels: Mutex::default(),
         })
     }
 
     /// Counts a new listener, or names the limit that is reached.
-    pub(in crate::ssh) fn admit_listener(&self) -> Result<Permit, String> {
+    pub(in crate::ssh) fn admit_listener(&self) -> Result<Permit, ListenRefusal> {
         let mut listeners = self.listeners.lock();
         listeners.retain(|_, listener| !listener.ended.is_cancelled());
-        if listeners.len() >= LISTENERS {
-            return Err(format!(
-                "the connection has reached its limit of {LISTENERS} remote forwards; cancel some, or open another \
-                 connection"
-            ));
+        if listeners.len() >= MAX_LISTENERS {
+            return Err(ListenRefusal::TooManyListeners);
         }
-        (self.admit)()
+        Ok((self.admit)()?)
     }
 
     /// Serves a listener until it is cancelled, or the connection closes.
@@ -154,24 +166,28 @@ impl Reverse {
     }
 
     /// The path of the agent's socket in a box, if the client has asked for one.
-    pub(super) async fn agent_socket(self: &Arc<Self>, target: &Target) -> Result<Option<String>, String> {
+    pub(super) async fn agent_socket(
+        self: &Arc<Self>,
+        target: &Target,
+    ) -> Result<Option<String>, ListenRefusal> {
         if !self.wants_agent.load(Ordering::Relaxed) {
             return Ok(None);
         }
-        let _turn = self.agent_turn.lock().await;
+        let _guard = self.agent_lock.lock().await;
         let forward = Forward::Agent(target.sandbox.sandbox_id.clone());
         if let Some(open) = self.listeners.lock().get(&forward).filter(|open| !open.ended.is_cancelled()) {
             return Ok(Some(open.path.clone()));
         }
         let permit = self.admit_listener()?;
-        let listener = listen(target, &forward).await.map_err(|error| describe(&error))?;
+        let listener =
+            listen(target, &forward).await.map_err(|error| ListenRefusal::Cluster(describe(&error)))?;
         let path = listener.path().to_owned();
         self.add(forward, target.clone(), listener, permit);
         Ok(Some(path))
     }
 
     pub(in crate::ssh) fn open_channels(&self) -> usize {
-        REVERSE_CHANNELS - self.slots.available_permits()
+        MAX_REVERSE_CHANNELS - self.slots.available_permits()
     }
 
     /// Reports that the client has closed a channel, which may be of another kind.
@@ -190,15 +206,15 @@ impl Reverse {
     async fn serve(self: &Arc<Self>, forward: &Forward, target: &Target, listener: &mut Listener) {
         loop {
             let mut error = self.accept_all(forward, &target.client, listener).await;
-            let mut pause = FIRST_PAUSE;
+            let mut backoff = Backoff::new(FIRST_PAUSE, LONGEST_PAUSE);
             *listener = loop {
                 let is_final =
                     error.code() == Some(Code::PermissionDenied) || error.is(Reason::SandboxNotFound);
                 if is_final || matches!(forward, Forward::Agent(_)) {
-                    return tracing::debug!(%error, "a listener of an SSH connection has ended");
+                    tracing::debug!(%error, "a listener of an SSH connection has ended");
+                    return;
                 }
-                sleep(pause).await;
-                pause = LONGEST_PAUSE.min(2 * pause);
+                sleep(backoff.advance()).await;
                 match listen(target, forward).await {
                     Ok(opened) => break opened,
                     Err(next) => error = next,
@@ -235,7 +251,7 @@ impl Reverse {
     async fn relay(&self, to: &Forward, client: &Client, incoming: Incoming) -> Result<(), String> {
         let origin = incoming.origin().unwrap_or_else(|| (Ipv4Addr::LOCALHOST, 0).into());
         let connection = client.accept(incoming).await.map_err(|error| error.to_string())?;
-        let _permit = (self.admit)()?;
+        let _permit = (self.admit)().map_err(|full| full.to_string())?;
         // Only the end of the connection limits this wait. A channel that was given up would stay open, and not be counted.
         let Some(opened) = self.closed.run_until_cancelled(self.open_channel(to, origin)).await else {
             return Ok(());

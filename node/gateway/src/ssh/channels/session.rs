@@ -19,7 +19,7 @@ use super::{Target, signals};
 use crate::ssh::messages::{describe, line};
 
 /// The exit status of a session that has failed. It is also the one that `ssh` uses for its own errors.
-const BROKEN: u32 = 255;
+const EXIT_FAILED: u32 = 255;
 /// While a session waits for its box, the client is backpressured after this much input.
 const MAX_EARLY_INPUT_BYTES: usize = 64 * 1024;
 const CTRL_C: u8 = 3;
@@ -66,6 +66,12 @@ pub(in crate::ssh) struct Session {
     reverse: Arc<Reverse>,
 }
 
+/// A session that has not run yet, and what its client has requested.
+pub(in crate::ssh) struct NewSession {
+    pub(in crate::ssh) session: Session,
+    pub(in crate::ssh) request: Request,
+}
+
 /// The receiving side of the channel.
 struct Input {
     channel: ChannelReadHalf,
@@ -77,7 +83,7 @@ struct Input {
 
 impl Session {
     /// Waits for the client's request, within [`Link::serve`]. Returns `None` if the channel has closed.
-    pub(in crate::ssh) async fn start(channel: Channel<Msg>, connection: Handle) -> Option<(Self, Request)> {
+    pub(in crate::ssh) async fn start(channel: Channel<Msg>, connection: Handle) -> Option<NewSession> {
         let Link { addresses, reader_gone, reverse, notices } = LINK.get();
         let (channel, sender) = channel.split();
         let mut input = Input { channel, terminal: None, early: BytesMut::new(), has_ended: false };
@@ -114,7 +120,8 @@ impl Session {
         }
         match request {
             Ok(request) => {
-                Some((Self { input, output, variables, terminal_modes: modes, addresses, reverse }, request))
+                let session = Self { input, output, variables, terminal_modes: modes, addresses, reverse };
+                Some(NewSession { session, request })
             }
             Err(reason) => {
                 output.finish(fail(&output, reason).await).await;
@@ -191,7 +198,7 @@ impl Session {
         let until_exit = async {
             tokio::select! {
                 exit = relay_output(from_box, &to_box, &self.output, target) => exit,
-                () = Box::pin(suspended_by_hand(target)) => {
+                () = Box::pin(until_suspended_manually(target)) => {
                     Some(fail(&self.output, "the box was suspended; log in again to resume it").await)
                 }
             }
@@ -237,7 +244,10 @@ impl Input {
         to_box.write(std::mem::take(&mut self.early).freeze()).await;
         let mut early_end = self.has_ended.then_some(ChannelMsg::Eof);
         loop {
-            let message = if early_end.is_some() { early_end.take() } else { self.channel.wait().await };
+            let message = match early_end.take() {
+                Some(end) => Some(end),
+                None => self.channel.wait().await,
+            };
             match message {
                 Some(ChannelMsg::Data { data }) => _ = to_box.write(data).await,
                 // As with sshd, a terminal stays open.
@@ -270,7 +280,8 @@ async fn relay_output(
             Ok(ExecEvent::Stdout(data)) => {
                 let is_open = output.write_stdout(data).await;
                 // The supervisor closes the pipe. One of an earlier release delivers the signal, so it follows a write.
-                if output.is_pipe_broken() && std::mem::take(&mut is_stdout_open) {
+                if output.is_pipe_broken() && is_stdout_open {
+                    is_stdout_open = false;
                     to_box.signal(signals::PIPE).await;
                 }
                 is_open
@@ -309,7 +320,7 @@ async fn relay_output(
 }
 
 /// Completes when the box is suspended, unless its idle policy did that: the connection then wakes it again.
-async fn suspended_by_hand(target: &Target) {
+async fn until_suspended_manually(target: &Target) {
     loop {
         sleep(SUSPEND_CHECK_PAUSE).await;
         let reached = target.client.wait(target.sandbox.clone(), [Phase::Suspended]).await;
@@ -331,5 +342,5 @@ async fn has_stopped(target: &Target) -> bool {
 
 async fn fail(output: &Output, reason: &str) -> Exit {
     output.stderr(&line(reason)).await;
-    Exit::Status(BROKEN)
+    Exit::Status(EXIT_FAILED)
 }

@@ -3,11 +3,11 @@
 mod destinations;
 mod headers;
 
-use std::collections::BTreeMap;
-
 use axum::http::StatusCode;
 use sandkeeper_client::{Reason, v1};
 use sandkeeper_egress_rules::{HeaderRule, RuleSet};
+use sandkeeper_vocabulary::labels::PUBLIC_PORTS;
+use sandkeeper_vocabulary::previews::PreviewOptions;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
@@ -18,7 +18,7 @@ use super::{catalog, sandbox};
 use crate::config::Config;
 use crate::error::ApiError;
 use crate::gateway::by_id;
-use crate::preview::{PREVIEW_HOST_LABEL, PUBLIC_TRAFFIC_LABEL, check_preview_host};
+use crate::preview::check_preview_host;
 use crate::request::auth::Caller;
 use crate::request::extract::{Json, Path};
 
@@ -40,42 +40,43 @@ pub(super) struct NetworkOptions {
 
 /// The egress that a request asks for.
 #[derive(Clone, Default)]
-pub(super) struct Wanted {
+pub(super) struct RequestedEgress {
     destinations: Destinations,
     /// With `Some`, even an empty one, the sandbox can get headers later.
     headers: Option<Vec<HeaderRule>>,
 }
 
 impl NetworkOptions {
-    /// The labels for the options of the sandbox's previews.
-    pub(super) fn labels(
+    /// The options of the sandbox's previews.
+    pub(super) fn previews(
         &self,
         config: &Config,
         rules: &v1::SandboxRules,
-    ) -> Result<BTreeMap<String, String>, ApiError> {
-        let mut labels = BTreeMap::new();
+    ) -> Result<PreviewOptions, ApiError> {
         if let Some(host) = &self.mask_request_host {
             check_preview_host(host).map_err(|why| ApiError::invalid("network.maskRequestHost", why))?;
-            labels.insert(PREVIEW_HOST_LABEL.to_owned(), host.clone());
         }
-        if !self.allow_public_traffic.unwrap_or(rules.public_traffic()) {
-            return Ok(labels);
+        let public_traffic = self.allow_public_traffic.unwrap_or(rules.public_traffic());
+        if public_traffic && !config.allow_public_traffic && !rules.public_traffic() {
+            let advice = format!(
+                "start the gateway with --allow-public-traffic, run `sandkeeper quota set --public-traffic`, \
+                 send the traffic access token, or list ports in the template's label {PUBLIC_PORTS}"
+            );
+            return Err(unsupported::option("allowPublicTraffic", &advice));
         }
-        if !config.allow_public_traffic && !rules.public_traffic() {
-            let advice = "start the gateway with --allow-public-traffic, run `sandkeeper quota set --public-traffic`, \
-                          send the traffic access token, or list ports in the template's label sandkeeper/public-ports";
-            return Err(unsupported::option("allowPublicTraffic", advice));
-        }
-        labels.insert(PUBLIC_TRAFFIC_LABEL.to_owned(), "true".to_owned());
-        Ok(labels)
+        Ok(PreviewOptions {
+            public_traffic,
+            host: self.mask_request_host.clone(),
+            ..PreviewOptions::default()
+        })
     }
 
     /// None: the options restrict nothing, and have no `rules`.
-    pub(super) async fn wanted(
+    pub(super) async fn egress(
         &self,
         caller: &Caller,
         internet_access: Option<bool>,
-    ) -> Result<Option<Wanted>, ApiError> {
+    ) -> Result<Option<RequestedEgress>, ApiError> {
         self.other.reject()?;
         if self.expose_localhost_ports == Some(false) {
             return Err(unsupported::option("exposeLocalhostPorts", "previews also reach ports on loopback"));
@@ -89,11 +90,12 @@ impl NetworkOptions {
             Some(rules) => Some(headers::with_secrets(caller, headers::parse(rules)?).await?),
             None => None,
         };
-        Ok((!destinations.is_open() || headers.is_some()).then_some(Wanted { destinations, headers }))
+        Ok((!destinations.is_open() || headers.is_some())
+            .then_some(RequestedEgress { destinations, headers }))
     }
 }
 
-impl Wanted {
+impl RequestedEgress {
     /// Gives these rules to a create from a template with this specification.
     pub(super) fn apply_to(
         self,
@@ -122,7 +124,7 @@ impl Wanted {
             return Err(ApiError::invalid("network.rules", problem));
         }
         let template = match sandbox::origin(sandbox) {
-            Some(name) => catalog::get(caller, name).await?,
+            Some(name) => catalog::get(caller, &name).await?,
             None => None,
         };
         let mut limit = match template {
@@ -172,15 +174,16 @@ pub(super) async fn update(
         return Err(unsupported::option("maskRequestHost", advice));
     }
     let sandbox = sandbox::enter(&caller, &id).await?;
-    let wanted = options.wanted(&caller, None).await?.unwrap_or_default();
-    replace(&caller, &sandbox.sandbox_id, &wanted.for_sandbox(&caller, &sandbox).await?).await?;
+    let egress = options.egress(&caller, None).await?.unwrap_or_default();
+    replace(&caller, &sandbox.sandbox_id, &egress.for_sandbox(&caller, &sandbox).await?).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
 /// The network options that a sandbox has, including those from its template.
-pub(super) fn describe(sandbox: &v1::Sandbox, is_public: bool) -> Value {
-    let mut network = json!({ "allowPublicTraffic": is_public });
-    if let Some(host) = sandbox.labels.get(PREVIEW_HOST_LABEL) {
+pub(super) fn describe(sandbox: &v1::Sandbox, may_be_public: bool) -> Value {
+    let previews = PreviewOptions::from_labels(&sandbox.labels);
+    let mut network = json!({ "allowPublicTraffic": may_be_public && previews.public_traffic });
+    if let Some(host) = previews.host {
         network["maskRequestHost"] = json!(host);
     }
     let options = sandbox.options.as_deref().cloned().unwrap_or_default();

@@ -6,15 +6,16 @@ use std::time::Duration;
 use axum::http::StatusCode;
 use sandkeeper_client::v1::probe::Check;
 use sandkeeper_client::{Reason, v1};
+use sandkeeper_vocabulary::labels::{BUILD_NOTES, TEMPLATE_DEFAULTS};
 use serde::{Deserialize, Serialize};
-use serde_json::json;
 use uuid::Uuid;
 
 use super::dockerfile::{Defaults, Dockerfile, Layout, Step};
 use super::order::Order;
 use super::{defaults, files};
 use crate::builtin::provision::{self, HELPER, with_workload};
-use crate::e2b::api::catalog::{self, BUILD_LABEL, TAGS_LABEL};
+use crate::e2b::api::catalog;
+use crate::e2b::api::label::{self, Label};
 use crate::e2b::api::sandbox;
 use crate::e2b::api::template_name::TemplateName;
 use crate::e2b::api::unsupported::{self, OtherOptions};
@@ -22,10 +23,8 @@ use crate::error::ApiError;
 use crate::request::auth::Caller;
 use crate::request::extract::{Json, Path};
 
-/// A template's [`Defaults`], in JSON.
-const DEFAULTS_LABEL: &str = "sandkeeper/template-defaults";
-/// A build's [`Notes`], in JSON.
-const NOTES_LABEL: &str = "sandkeeper/e2b";
+const DEFAULTS: Label<Defaults> = Label::json(TEMPLATE_DEFAULTS);
+const NOTES: Label<Notes> = Label::json(BUILD_NOTES);
 /// The SDKs' default image.
 const BASE_IMAGE: &str = "e2bdev/base";
 /// E2B's ready command for a start command that has none.
@@ -95,8 +94,8 @@ pub(super) struct Notes {
 }
 
 impl Notes {
-    pub(super) fn of(build: &v1::Build) -> Self {
-        build.labels.get(NOTES_LABEL).and_then(|notes| serde_json::from_str(notes).ok()).unwrap_or_default()
+    pub(super) fn from_build(build: &v1::Build) -> Self {
+        NOTES.get(&build.labels).unwrap_or_default()
     }
 }
 
@@ -117,12 +116,12 @@ pub(super) async fn start(
 
     // A rebuild keeps the settings and the pool that an operator may have changed since.
     let mut warm_min = None;
-    let settings = if let Some(previous) = Box::pin(previous(&caller, &order)).await? {
-        provision::with_nesting_of(&base, previous)
+    let settings = if let Some(previous_settings) = Box::pin(previous_settings(&caller, &order)).await? {
+        provision::with_nesting_of(&base, previous_settings)
     } else {
         let rules = Box::pin(caller.client.sandbox_rules(caller.namespace())).await?;
         warm_min = rules.templates.as_ref().and_then(|defaults| defaults.warm_min);
-        defaults::applied(base, rules)
+        defaults::apply(base, rules)
     };
     let mut spec = with_workload(settings, provision::spec());
     if let Some(commands) = commands {
@@ -130,15 +129,13 @@ pub(super) async fn start(
         commands.apply(&file.defaults, &mut spec);
     }
     spec.resources = order.resources();
-    let mut labels = catalog::named(&order.name);
+    let mut labels = catalog::name_labels(&order.name);
     spec.labels.extend(labels.clone());
-    spec.labels.extend([
-        (TAGS_LABEL.to_owned(), order.tags.join(",")),
-        (BUILD_LABEL.to_owned(), build_id.to_string()),
-        (DEFAULTS_LABEL.to_owned(), json!(file.defaults).to_string()),
-    ]);
+    label::TEMPLATE_TAGS.set(&mut spec.labels, order.tags.clone());
+    label::TEMPLATE_BUILD.set(&mut spec.labels, build_id.to_string());
+    DEFAULTS.set(&mut spec.labels, file.defaults);
     let templates = order.names().iter().map(TemplateName::template).collect();
-    labels.insert(NOTES_LABEL.to_owned(), json!(Notes { order, layout: file.layout }).to_string());
+    NOTES.set(&mut labels, Notes { order, layout: file.layout });
     let request = v1::StartBuildRequest {
         r#ref: Some(catalog::build_ref(&caller, &build_id.to_string())),
         recipe: Some(file.recipe),
@@ -155,7 +152,10 @@ pub(super) async fn start(
 
 /// The specification of the template that the build starts from, or a new one with its image.
 async fn base(caller: &Caller, definition: &Definition) -> Result<v1::CreateSandboxRequest, ApiError> {
-    let image = match (given(definition.from_image.as_deref()), given(definition.from_template.as_deref())) {
+    let image = match (
+        non_empty(definition.from_image.as_deref()),
+        non_empty(definition.from_template.as_deref()),
+    ) {
         (Some(_), Some(_)) => return Err(ApiError::invalid("fromTemplate", "conflicts with fromImage")),
         (None, Some(template)) => {
             let spec = match catalog::shared(caller, template).await? {
@@ -180,11 +180,11 @@ async fn base(caller: &Caller, definition: &Definition) -> Result<v1::CreateSand
         let found = catalog::find(caller, &TemplateName { name: "base".to_owned(), tag: None }).await?;
         installed = found.filter(|base| base.build_id.is_none()).map(|base| base.spec().image);
     }
-    let image = given(installed.as_deref()).unwrap_or(image).to_owned();
+    let image = non_empty(installed.as_deref()).unwrap_or(image).to_owned();
     Ok(v1::CreateSandboxRequest { image, ..provision::spec() })
 }
 
-fn given(text: Option<&str>) -> Option<&str> {
+fn non_empty(text: Option<&str>) -> Option<&str> {
     text.filter(|text| !text.is_empty())
 }
 
@@ -196,23 +196,27 @@ async fn translate(
     if definition.steps.len() > MAX_STEPS {
         return Err(ApiError::invalid("steps", format_args!("must have at most {MAX_STEPS} entries")));
     }
-    let aliases =
-        definition.steps.iter().map(|step| given(step.files_hash.as_deref()).map(files::alias).transpose());
+    let aliases = definition
+        .steps
+        .iter()
+        .map(|step| non_empty(step.files_hash.as_deref()).map(files::alias).transpose());
     let aliases = aliases.collect::<Result<Vec<_>, _>>()?;
     let blobs = files::keep(caller, aliases.iter().flatten().cloned().collect()).await?;
-    let defaults = base.labels.get(DEFAULTS_LABEL).and_then(|text| serde_json::from_str(text).ok());
-    let mut file = Dockerfile::new(&base.image, defaults.unwrap_or_default(), definition.force == Some(true))
-        .map_err(|problem| ApiError::invalid("fromImage", problem))?;
-    for (index, (step, alias)) in definition.steps.iter().zip(aliases).enumerate() {
+    let defaults = DEFAULTS.get(&base.labels).unwrap_or_default();
+    let mut file = Dockerfile::new(&base.image, defaults, definition.force == Some(true))?;
+    for (step, alias) in definition.steps.iter().zip(aliases) {
         let digest = alias.and_then(|alias| blobs.get(&alias)).map(|blob| blob.digest.as_str());
-        file.add(step, digest).map_err(|problem| ApiError::invalid(&format!("steps[{index}]"), problem))?;
+        file.add(step, digest)?;
     }
     Ok(file)
 }
 
 /// The settings of the templates that the build replaces, such as their disks and egress rules. They must agree, because
 /// a build gives all of its templates one specification.
-async fn previous(caller: &Caller, order: &Order) -> Result<Option<v1::CreateSandboxRequest>, ApiError> {
+async fn previous_settings(
+    caller: &Caller,
+    order: &Order,
+) -> Result<Option<v1::CreateSandboxRequest>, ApiError> {
     let mut first = None;
     for name in order.names() {
         let Some(tagged) = catalog::find(caller, &name).await? else { continue };
@@ -243,9 +247,8 @@ async fn submit(caller: &Caller, mut request: v1::StartBuildRequest) -> Result<(
         resources,
         ..Default::default()
     });
-    if catalog::unless(Reason::NoCapacity, Box::pin(caller.client.start_build(request.clone())).await)?
-        .is_none()
-    {
+    let started = Box::pin(caller.client.start_build(request.clone())).await;
+    if catalog::unless(Reason::NoCapacity, started)?.is_none() {
         request.sandbox = Some(v1::CreateSandboxRequest { resources, ..Default::default() });
         Box::pin(caller.client.start_build(request)).await?;
     }
@@ -261,7 +264,7 @@ struct Commands {
 impl Commands {
     /// Each defaults to that of the base template. `None` if there is neither.
     fn new(definition: &Definition, base: &v1::CreateSandboxRequest) -> Option<Self> {
-        let choose = |own: Option<&str>, inherited: &[String]| match (given(own), inherited) {
+        let choose = |own: Option<&str>, inherited: &[String]| match (non_empty(own), inherited) {
             (None, [program, .., command]) if program == HELPER => Some(command.clone()),
             (own, _) => own.map(str::to_owned),
         };

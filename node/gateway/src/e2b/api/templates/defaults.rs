@@ -2,22 +2,21 @@
 
 use sandkeeper_client::v1;
 
+use crate::e2b::api::label;
+
 /// The runtime classes whose memory CRIU cannot save.
 const NOT_SAVED: [&str; 2] = ["gvisor", "qemu"];
 
 /// `spec` has the settings of the template that the build starts from, which take precedence.
-pub(super) fn applied(
-    mut spec: v1::CreateSandboxRequest,
-    rules: v1::SandboxRules,
-) -> v1::CreateSandboxRequest {
+pub(super) fn apply(mut spec: v1::CreateSandboxRequest, rules: v1::SandboxRules) -> v1::CreateSandboxRequest {
     let Some(defaults) = rules.templates else { return spec };
-    let label = spec.labels.get("runtime-class");
+    let labelled_class = label::RUNTIME_CLASS.get(&spec.labels);
     let must_save = spec.options.as_ref().is_some_and(|options| options.save_memory);
     let is_possible = !(must_save && NOT_SAVED.contains(&defaults.runtime_class.as_str()));
-    if spec.runtime_class.is_empty() && label.is_none() && is_possible {
+    if spec.runtime_class.is_empty() && labelled_class.is_none() && is_possible {
         spec.runtime_class.clone_from(&defaults.runtime_class);
     }
-    let classes = [Some(&spec.runtime_class), label, Some(&rules.runtime_class)];
+    let classes = [Some(&spec.runtime_class), labelled_class.as_ref(), Some(&rules.runtime_class)];
     let has_conflict = classes.into_iter().flatten().any(|class| NOT_SAVED.contains(&class.as_str()))
         || spec.network() == v1::NetworkMode::Host
         || spec
@@ -42,7 +41,7 @@ mod tests {
                 save_memory: Some(true),
                 runtime_class: class.to_owned(),
             };
-            let spec = applied(spec, v1::SandboxRules { templates: Some(defaults), ..Default::default() });
+            let spec = apply(spec, v1::SandboxRules { templates: Some(defaults), ..Default::default() });
             (spec.runtime_class, spec.options.is_some_and(|options| options.save_memory))
         };
         let plain = v1::CreateSandboxRequest::default;

@@ -10,8 +10,9 @@ use serde_json::json;
 use super::words::{self, LINE_BREAKS};
 use crate::builtin::provision::{self, HELPER, VERIFIED};
 use crate::e2b::api::template_name::is_word;
+use crate::error::ApiError;
 
-/// Every step is padded to this many lines, so that a line number tells its step.
+/// Every step is padded to this many lines, so that a line number identifies its step.
 const STEP_LINES: usize = 4;
 const STAGE: &str = "sandkeeper-template";
 const ROOT: &str = "0:0";
@@ -84,7 +85,7 @@ impl Defaults {
     }
 }
 
-/// A Dockerfile in progress. Its errors continue the name of a field.
+/// A Dockerfile in progress. The errors of its private methods continue the name of a field.
 pub(super) struct Dockerfile {
     pub recipe: v1::BuildRecipe,
     pub layout: Layout,
@@ -94,12 +95,13 @@ pub(super) struct Dockerfile {
 }
 
 impl Dockerfile {
-    pub(super) fn new(image: &str, defaults: Defaults, force: bool) -> Result<Self, String> {
+    pub(super) fn new(image: &str, defaults: Defaults, force: bool) -> Result<Self, ApiError> {
         if !is_word(image, "._-/:@[]") || image.starts_with('-') {
-            return Err("is not a valid name of an image".to_owned());
+            return Err(ApiError::invalid("fromImage", "is not a valid name of an image"));
         }
         let workdir = if defaults.has_workdir { "" } else { "WORKDIR /\n" };
-        let prepare = provision::instructions(checked_user(&defaults.user)?);
+        let user = checked_user(&defaults.user).map_err(|problem| ApiError::invalid("fromImage", problem))?;
+        let prepare = provision::instructions(user);
         let dockerfile = format!("FROM {image} AS {STAGE}\n{workdir}{prepare}");
         Ok(Self {
             layout: Layout { first_line: dockerfile.lines().count() + 1, step_lines: STEP_LINES, steps: 0 },
@@ -110,13 +112,28 @@ impl Dockerfile {
     }
 
     /// Adds a step. `files` is the digest of its archive.
-    pub(super) fn add(&mut self, step: &Step, files: Option<&str>) -> Result<(), String> {
+    pub(super) fn add(&mut self, step: &Step, files: Option<&str>) -> Result<(), ApiError> {
+        let field = format!("steps[{}]", self.layout.steps);
+        let mut lines = self.translate(step, files).map_err(|problem| ApiError::invalid(&field, problem))?;
+        // The first forced step also rebuilds all later ones.
+        if step.force == Some(true) && self.recipe.no_cache_from_line == 0 {
+            self.recipe.no_cache_from_line = (self.layout.first_line + self.layout.steps * STEP_LINES) as u32;
+        }
+        debug_assert!(lines.len() <= STEP_LINES);
+        lines.resize(STEP_LINES, String::new());
+        self.append(&lines);
+        self.layout.steps += 1;
+        Ok(())
+    }
+
+    /// The lines of a step. It also records what the step changes for later ones.
+    fn translate(&mut self, step: &Step, files: Option<&str>) -> Result<Vec<String>, String> {
         if step.args.iter().any(|argument| argument.contains('\0')) {
             return Err("must not contain a NUL character".to_owned());
         }
         let optional =
             |index: usize| step.args.get(index).map(String::as_str).filter(|text| !text.is_empty());
-        let mut lines = match (step.kind.to_ascii_uppercase().as_str(), step.args.as_slice()) {
+        Ok(match (step.kind.to_ascii_uppercase().as_str(), step.args.as_slice()) {
             ("RUN", [command, ..]) => self.run_as(
                 optional(1).map(checked_user).transpose()?,
                 &["run", self.defaults.directory(), command],
@@ -131,15 +148,7 @@ impl Dockerfile {
                 return Err("has the wrong number of arguments".to_owned());
             }
             _ => return Err("must have the type RUN, COPY, ENV, WORKDIR or USER".to_owned()),
-        };
-        if step.force == Some(true) && self.recipe.no_cache_from_line == 0 {
-            self.recipe.no_cache_from_line = (self.layout.first_line + self.layout.steps * STEP_LINES) as u32;
-        }
-        debug_assert!(lines.len() <= STEP_LINES);
-        lines.resize(STEP_LINES, String::new());
-        self.append(&lines);
-        self.layout.steps += 1;
-        Ok(())
+        })
     }
 
     /// Tries the start and ready commands in a stage of their own, so that no stale lock or marker gets into the image.

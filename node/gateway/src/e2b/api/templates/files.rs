@@ -7,7 +7,7 @@ use axum::extract::{FromRequestParts, State};
 use axum::http::header::HOST;
 use axum::http::request::Parts;
 use axum::http::uri::Authority;
-use axum::http::{HeaderMap, StatusCode, Uri};
+use axum::http::{HeaderMap, Uri};
 use futures::TryStreamExt as _;
 use jiff::Timestamp;
 use sandkeeper_client::{Client, v1};
@@ -20,7 +20,7 @@ use crate::e2b::api::template_name::{TemplateName, is_word};
 use crate::error::ApiError;
 use crate::gateway::Gateway;
 use crate::request::auth::{Caller, header, verify_issued};
-use crate::request::extract::{Json, Path, Query};
+use crate::request::extract::{Created, Path, Query};
 use crate::tokens::signing::Purpose;
 use crate::transfer;
 
@@ -63,7 +63,7 @@ pub(super) async fn link(
     Path((id, hash)): Path<(String, String)>,
     uri: Uri,
     headers: HeaderMap,
-) -> Result<(StatusCode, Json<Value>), ApiError> {
+) -> Result<Created<Value>, ApiError> {
     let name = TemplateName::parse("templateID", &id)?.name;
     let alias = alias(&hash)?;
     let host = uri.authority().map(Authority::as_str).or_else(|| header(&headers, HOST.as_str()));
@@ -76,7 +76,7 @@ pub(super) async fn link(
     let scheme = if gateway.config().https { "https" } else { "http" };
     let query = format!("namespace={namespace}&expires={expires}&signature={signature}");
     let url = format!("{scheme}://{host}/templates/{name}/files/{hash}?{query}");
-    Ok((StatusCode::CREATED, Json(json!({ "present": present, "url": url }))))
+    Ok(Created(json!({ "present": present, "url": url })))
 }
 
 #[derive(Default, Deserialize)]
@@ -109,7 +109,7 @@ impl FromRequestParts<Gateway> for Upload {
                 "the upload URL is invalid or has expired; request a new one",
             ));
         };
-        Admission::of(&parts.extensions).admit(Claim::namespace(&namespace))?;
+        Admission::from_extensions(&parts.extensions).admit(Claim::namespace(&namespace))?;
         let client = gateway.acting_for(&namespace, "upload URL", &issuer)?;
         let size_bytes = transfer::declared_size(&parts.headers);
         Ok(Self { client, start: v1::UploadBlobStart { namespace, size_bytes, alias, ..Default::default() } })

@@ -38,7 +38,7 @@ pub(super) async fn alias(caller: Caller, Path(alias): Path<String>) -> Result<J
     let short = snapshots::without_default_tag(&alias);
     let id = if catalog::exists(&caller, &alias).await? {
         TemplateName::parse("alias", &alias)?.name
-    } else if snapshots::named(&caller, short).await?.is_empty() {
+    } else if snapshots::with_id(&caller, short).await?.is_empty() {
         return Err(catalog::missing(&caller, short));
     } else {
         short.to_owned()
@@ -144,7 +144,7 @@ async fn fill_page(
 fn builds_of(caller: &Caller, name: &str) -> v1::ListBuildsRequest {
     v1::ListBuildsRequest {
         namespace: caller.namespace().to_owned(),
-        labels: catalog::named(name),
+        labels: catalog::name_labels(name),
         ..Default::default()
     }
 }
@@ -194,7 +194,7 @@ fn current_build(tagged: &Tagged) -> Value {
 }
 
 fn describe_build(build: &v1::Build, tags: &[Tagged]) -> Value {
-    let order = Notes::of(build).order;
+    let order = Notes::from_build(build).order;
     let mut described = json!({
         "buildID": build.build_id, "status": status::name(build), "tags": tags_of(build, tags),
         "createdAt": time(build.create_time), "updatedAt": time(build.create_time.max(build.finish_time)),

@@ -5,9 +5,10 @@ use std::num::NonZeroU32;
 
 use axum::extract::State;
 use axum::http::StatusCode;
+use axum::response::{IntoResponse, Response};
 use sandkeeper_client::{Ceilings, Reason, v1};
 use serde::{Deserialize, Serialize};
-use serde_json::{Value, json};
+use serde_json::json;
 use uuid::Uuid;
 
 use super::files;
@@ -99,7 +100,7 @@ pub(super) async fn create(
     State(gateway): State<Gateway>,
     caller: Caller,
     Json(request): Json<Request>,
-) -> Result<(StatusCode, Json<Value>), ApiError> {
+) -> Result<Response, ApiError> {
     // The names of snapshots keep their case.
     let given = request.name.as_deref().or(request.alias.as_deref()).unwrap_or_default();
     let mut names = BTreeSet::from([snapshots::without_default_tag(given).to_owned()]);
@@ -109,7 +110,7 @@ pub(super) async fn create(
     let build_id = Uuid::new_v4();
     names.extend(order.names().iter().map(TemplateName::to_string));
     for name in names {
-        if !snapshots::named(&caller, &name).await?.is_empty() {
+        if !snapshots::with_id(&caller, &name).await?.is_empty() {
             return Err(sandbox::conflict(format!(
                 "{name} is the name of a snapshot; choose another for the template"
             )));
@@ -128,5 +129,5 @@ pub(super) async fn create(
     let response = json!({
         "templateID": name, "buildID": build_id, "public": false, "names": [name], "aliases": [name], "tags": tags,
     });
-    Ok((StatusCode::ACCEPTED, Json(response)))
+    Ok((StatusCode::ACCEPTED, Json(response)).into_response())
 }

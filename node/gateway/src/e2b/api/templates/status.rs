@@ -80,7 +80,7 @@ pub(super) async fn get(
     }
     let first = log.build.as_ref().filter(|_| position.logs_offset == 0).map(introduction);
     let build = log.build.unwrap_or_default();
-    let layout = Notes::of(&build).layout;
+    let layout = Notes::from_build(&build).layout;
     let entries =
         first.into_iter().chain(log.entries).take(position.limit.unwrap_or(MAX_ENTRIES).min(MAX_ENTRIES));
     let entries: Vec<_> = entries.map(|entry| Entry::new(entry, &layout)).collect();

@@ -8,15 +8,14 @@ use serde_json::{Value, json};
 
 use super::list;
 use crate::builtin::provision::with_workload;
-use crate::e2b::api::catalog::{self, BUILD_LABEL, TAGS_LABEL, Tagged};
+use crate::e2b::api::catalog::{self, Tagged};
 use crate::e2b::api::creation::to_completion;
-use crate::e2b::api::sandbox::TEMPLATE_LABEL;
 use crate::e2b::api::template_name::{TemplateName, parse_tags};
-use crate::e2b::api::{sandbox, snapshots, unsupported};
+use crate::e2b::api::{label, sandbox, snapshots, unsupported};
 use crate::error::ApiError;
 use crate::gateway::Gateway;
 use crate::request::auth::Caller;
-use crate::request::extract::{Json, Path};
+use crate::request::extract::{Created, Json, Path};
 
 #[derive(Deserialize)]
 pub(super) struct Assignment {
@@ -27,22 +26,22 @@ pub(super) struct Assignment {
 pub(super) async fn assign(
     caller: Caller,
     Json(request): Json<Assignment>,
-) -> Result<(StatusCode, Json<Value>), ApiError> {
+) -> Result<Created<Value>, ApiError> {
     let target = TemplateName::parse("target", &request.target)?;
     let tags = parse_tags(&request.tags)?;
     catalog::require_own(&caller, &request.target).await?;
     let mut spec = catalog::spec(&caller, &target).await?;
-    let Some(build_id) = spec.labels.get(BUILD_LABEL).cloned() else {
+    let Some(build_id) = label::TEMPLATE_BUILD.get(&spec.labels) else {
         let problem =
             format!("{target} was not built through E2B's API; build a template from it, and tag that");
         return Err(ApiError::invalid("target", problem));
     };
-    spec.labels.insert(TEMPLATE_LABEL.to_owned(), target.name.clone());
+    label::TEMPLATE.set(&mut spec.labels, target.name.clone());
     for tag in &tags {
-        spec.labels.insert(TAGS_LABEL.to_owned(), tag.clone());
+        label::TEMPLATE_TAGS.set(&mut spec.labels, vec![tag.clone()]);
         Box::pin(put(&caller, &TemplateName::tagged(&target.name, tag), &spec)).await?;
     }
-    Ok((StatusCode::CREATED, Json(json!({ "buildID": build_id, "tags": tags }))))
+    Ok(Created(json!({ "buildID": build_id, "tags": tags })))
 }
 
 /// Creates the template of a tag, or gives it the workload of `spec`. It keeps its pool and its other settings.

@@ -24,7 +24,7 @@ use crate::e2b::api::sandbox;
 use crate::error::ApiError;
 use crate::gateway::{Gateway, by_id};
 use crate::request::auth::{bearer_token, verify_issued};
-use crate::request::extract::{Json, Path, Query};
+use crate::request::extract::{Created, Json, Path, Query};
 use crate::tokens::signing::Purpose;
 use crate::{transfer, wake};
 
@@ -94,16 +94,17 @@ impl FromRequestParts<Gateway> for Target {
         };
         let Query(parameters) = Query::<Parameters>::from_request_parts(parts, gateway).await?;
         let names = components(&parameters.path)?;
-        Admission::of(&parts.extensions).admit(Claim::namespace(id::namespace(&id)))?;
+        Admission::from_extensions(&parts.extensions).admit(Claim::namespace(id::namespace(&id)))?;
         let client = gateway.acting_for(id::namespace(&id), "volume token", &issuer)?;
         let mounted = Box::pin(holder::mount(gateway, &client, &id)).await?;
         let mut target = Self { client, path: mounted.path.clone(), mounted, parameters, existing: None };
-        target.existing = target.look().await?;
+        target.existing = target.stat_path().await?;
+        // Each component is checked by itself, because any of them could be a link.
         for name in names {
             target.reject_link()?;
             target.path = format!("{}/{name}", target.path);
             if target.existing.is_some() {
-                target.existing = target.look().await?;
+                target.existing = target.stat_path().await?;
             }
         }
         Ok(target)
@@ -127,12 +128,12 @@ impl Target {
         Some(v1::FileRef { sandbox, path: self.path.clone(), ..Default::default() })
     }
 
-    async fn look(&self) -> Result<Option<v1::FileInfo>, ApiError> {
+    async fn stat_path(&self) -> Result<Option<v1::FileInfo>, ApiError> {
         let stat = || self.client.stat_file(v1::StatFileRequest { file: self.file(), follow_links: false });
         // The holder may have become idle since it was found.
         match Box::pin(wake::retrying(&self.client, &self.mounted.sandbox_id, stat)).await {
             Err(error) if error.is(Reason::NotFoundInSandbox) => Ok(None),
-            found => Ok(found.map_err(failed)?.file),
+            found => Ok(found.map_err(file_error)?.file),
         }
     }
 
@@ -169,7 +170,7 @@ impl Target {
     }
 
     /// Changes the owner and the mode, for which the file API has no call, and describes the result.
-    async fn apply(&self, Attributes { uid, gid, mode }: Attributes) -> Result<Json<Entry>, ApiError> {
+    async fn apply(&self, Attributes { uid, gid, mode }: Attributes) -> Result<Entry, ApiError> {
         if uid.or(gid).is_some() {
             let uid = uid.map(|uid| uid.to_string());
             let gid = gid.map(|gid| format!(":{gid}"));
@@ -179,25 +180,25 @@ impl Target {
         if let Some(mode) = mode {
             self.run(&["chmod", &format!("{mode:05o}")]).await?;
         }
-        self.entry(self.look().await?).map(Json)
+        self.entry(self.stat_path().await?)
     }
 
     /// Applies the owner that a write asks for.
-    async fn created(&self) -> Result<(StatusCode, Json<Entry>), ApiError> {
+    async fn created(&self) -> Result<Created<Entry>, ApiError> {
         let Parameters { uid, gid, .. } = self.parameters;
-        Ok((StatusCode::CREATED, self.apply(Attributes { uid, gid, mode: None }).await?))
+        self.apply(Attributes { uid, gid, mode: None }).await.map(Created)
     }
 
     async fn run(&self, program: &[&str]) -> Result<(), ApiError> {
         let mut command: Vec<_> = program.iter().map(ToString::to_string).collect();
         command.push(self.path.clone());
         let task = ExecTask::Command(v1::ExecCommand { command, ..Default::default() });
-        let exec = self.client.exec(by_id(&self.mounted.sandbox_id), task).await.map_err(failed)?;
+        let exec = self.client.exec(by_id(&self.mounted.sandbox_id), task).await.map_err(file_error)?;
         let (_input, mut output) = exec.split();
         let mut text = Vec::new();
         let deadline = tokio::time::Instant::now() + PROGRAM_TIMEOUT;
         while let Ok(event) = tokio::time::timeout_at(deadline, output.next()).await {
-            match event.map_err(failed)? {
+            match event.map_err(file_error)? {
                 ExecEvent::Exited(0) => return Ok(()),
                 ExecEvent::Exited(_) => break,
                 ExecEvent::Stdout(bytes) | ExecEvent::Stderr(bytes) => {
@@ -210,7 +211,7 @@ impl Target {
 }
 
 /// Keeps the SDKs from mistaking a lost holder for a missing file.
-fn failed(error: ClientError) -> ApiError {
+fn file_error(error: ClientError) -> ApiError {
     match error.known_reason() {
         Reason::SandboxNotFound | Reason::NotRunning => {
             ApiError::new(Reason::Unavailable, "the volume was unmounted; try again")
@@ -227,9 +228,10 @@ pub(super) async fn update(
     target: Target,
     Json(attributes): Json<Attributes>,
 ) -> Result<Json<Entry>, ApiError> {
+    // This fails if the file does not exist.
     target.entry(target.existing.clone())?;
     target.reject_link()?;
-    target.apply(attributes).await
+    target.apply(attributes).await.map(Json)
 }
 
 pub(super) async fn remove(target: Target) -> Result<StatusCode, ApiError> {
@@ -237,14 +239,14 @@ pub(super) async fn remove(target: Target) -> Result<StatusCode, ApiError> {
         return Err(ApiError::invalid("path", "must not be the root of the volume"));
     }
     let request = v1::RemoveFileRequest { file: target.file(), recursive: true };
-    target.client.remove_file(request).await.map_err(failed)?;
+    target.client.remove_file(request).await.map_err(file_error)?;
     Ok(StatusCode::NO_CONTENT)
 }
 
 pub(super) async fn list(target: Target) -> Result<Json<Vec<Entry>>, ApiError> {
     target.reject_link()?;
     let request = v1::ListFilesRequest { file: target.file(), depth: target.parameters.depth.unwrap_or(1) };
-    let listed = target.client.list_files(request).await.map_err(failed)?;
+    let listed = target.client.list_files(request).await.map_err(file_error)?;
     if listed.truncated {
         let message = format!("the list has more than {} entries; list a smaller depth", listed.files.len());
         return Err(ApiError::new(Reason::TooManyEntries, message));
@@ -252,11 +254,11 @@ pub(super) async fn list(target: Target) -> Result<Json<Vec<Entry>>, ApiError> {
     listed.files.into_iter().map(|file| target.entry(Some(file))).collect::<Result<_, _>>().map(Json)
 }
 
-pub(super) async fn make_directory(target: Target) -> Result<(StatusCode, Json<Entry>), ApiError> {
+pub(super) async fn make_directory(target: Target) -> Result<Created<Entry>, ApiError> {
     target.reject_link()?;
     let Parameters { mode, force, .. } = target.parameters;
     let request = v1::MakeDirectoryRequest { file: target.file(), mode, parents: force == Some(true) };
-    target.client.make_directory(request).await.map_err(failed)?;
+    target.client.make_directory(request).await.map_err(file_error)?;
     target.created().await
 }
 
@@ -268,7 +270,7 @@ pub(super) async fn read(
 ) -> Result<Response, ApiError> {
     target.reject_link()?;
     let request = v1::ReadFileRequest { file: target.file(), ..Default::default() };
-    let reader = target.client.read_file(request).await.map_err(failed)?;
+    let reader = target.client.read_file(request).await.map_err(file_error)?;
     // The body owns the mount, which keeps a helper alive.
     let keep_mounted = move |frame| {
         let _mounted = &target;
@@ -284,11 +286,12 @@ pub(super) async fn write(
     _: Transfer,
     headers: HeaderMap,
     body: Body,
-) -> Result<(StatusCode, Json<Entry>), ApiError> {
+) -> Result<Created<Entry>, ApiError> {
     let mut content = transfer::content(&headers, body)?;
     let written = async {
         target.reject_link()?;
         let Parameters { mode, force, .. } = target.parameters;
+        // Only an explicit `false` protects an existing file.
         if force == Some(false) && target.existing.is_some() {
             return Err(sandbox::conflict(format!(
                 "{} exists; set force to overwrite it",
@@ -297,7 +300,7 @@ pub(super) async fn write(
         }
         let open = v1::OpenWrite { file: target.file(), mode, parents: true, ..Default::default() };
         transfer::upload(
-            target.client.write_file(open).await.map_err(failed)?,
+            target.client.write_file(open).await.map_err(file_error)?,
             bytes::Bytes::new(),
             &mut content,
         )

@@ -9,7 +9,7 @@ use axum::http::StatusCode;
 use sandkeeper_client::v1::create_sandbox_request::Expiry;
 use sandkeeper_client::v1::{self, Phase};
 use sandkeeper_client::{Client, ClientError, Reason};
-use tokio_util::sync::{CancellationToken, DropGuard};
+use tokio_util::sync::DropGuard;
 
 use super::id;
 use crate::e2b::api::sandbox::{self, Change, HELPER_PREFIX, START_DEADLINE};
@@ -23,7 +23,7 @@ const HELPER_MOUNT_PATH: &str = "/mnt/volume";
 const HELPER_TTL: Duration = Duration::from_secs(60);
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(10);
 /// The most attempts to free the volumes. A create mounts up to 8 volumes, each of which may have a helper.
-const ATTEMPTS: usize = 10;
+const MAX_ATTEMPTS: usize = 10;
 
 /// A volume that is mounted in a running sandbox.
 pub(super) struct Mounted {
@@ -39,7 +39,7 @@ pub(in crate::e2b::api) async fn evicting<T, F: Future<Output = Result<T, Client
     client: &Client,
     call: impl Fn() -> F,
 ) -> Result<T, ClientError> {
-    for _ in 1..ATTEMPTS {
+    for _ in 1..MAX_ATTEMPTS {
         let error = match call().await {
             Err(error) if error.is(Reason::VolumeInUse) => error,
             result => return result,
@@ -58,7 +58,7 @@ pub(in crate::e2b::api) async fn evicting<T, F: Future<Output = Result<T, Client
 
 /// Returns where the volume with this E2B id is mounted, and starts a helper if it is not. An idle holder is woken.
 pub(super) async fn mount(gateway: &Gateway, client: &Client, id: &str) -> Result<Mounted, ApiError> {
-    for _ in 0..ATTEMPTS {
+    for _ in 0..MAX_ATTEMPTS {
         let volume = id::find(client, id::namespace(id), id).await?;
         if volume.holder_id.is_empty() {
             start_helper(gateway, client, &volume).await?;
@@ -81,7 +81,9 @@ pub(super) async fn mount(gateway: &Gateway, client: &Client, id: &str) -> Resul
                     if is_helper(&holder) { Some(keep_alive(gateway, client, holder).await?) } else { None };
                 return Ok(Mounted { sandbox_id: volume.holder_id, path, _renewal: renewal });
             }
-            Phase::Pending | Phase::Allocated => drop(sandbox::until_running(client, holder).await?),
+            Phase::Pending | Phase::Allocated => {
+                sandbox::until_running(client, holder).await?;
+            }
             phase if phase == Phase::Terminating || is_helper(&holder) => {
                 remove(client, &volume.holder_id).await?
             }
@@ -109,11 +111,11 @@ async fn read(client: &Client, id: &str) -> Result<Option<v1::Sandbox>, ClientEr
 
 /// Terminates a helper, and waits until the holder is gone.
 async fn remove(client: &Client, id: &str) -> Result<(), ClientError> {
-    if read(client, id).await?.is_some_and(|holder| holder.phase() != Phase::Terminating)
-        && let Err(error) = sandbox::terminate(client, by_id(id)).await
-        && !error.is(Reason::SandboxNotFound)
-    {
-        return Err(error);
+    if read(client, id).await?.is_some_and(|holder| holder.phase() != Phase::Terminating) {
+        match sandbox::terminate(client, by_id(id)).await {
+            Err(error) if error.is(Reason::SandboxNotFound) => {}
+            terminated => terminated?,
+        }
     }
     client.with_deadline(START_DEADLINE).wait(by_id(id), [Phase::Gone]).await.map(drop)
 }
@@ -149,8 +151,8 @@ async fn start_helper(gateway: &Gateway, client: &Client, volume: &v1::Volume) -
 /// Renews a helper's expiry until the result is dropped.
 async fn keep_alive(gateway: &Gateway, client: &Client, helper: v1::Sandbox) -> Result<DropGuard, ApiError> {
     let mut helper = sandbox::update(client, helper, renewal).await?;
-    let client: _ = client.clone();
-    let unused: CancellationToken = gateway.stopping().child_token();
+    let client = client.clone();
+    let unused = gateway.stopping().child_token();
     gateway.tasks().spawn(unused.clone().run_until_cancelled_owned(async move {
         loop {
             tokio::time::sleep(RENEWAL_INTERVAL).await;

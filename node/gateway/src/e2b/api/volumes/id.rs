@@ -6,7 +6,7 @@ use crate::error::ApiError;
 
 /// `NAMESPACE_NAME_UUID`. The cluster finds a volume only by its name. The UUID keeps the id and the token of a deleted
 /// volume from reaching a later one of the same name.
-pub(super) fn of(volume: &v1::Volume) -> String {
+pub(super) fn for_volume(volume: &v1::Volume) -> String {
     format!("{}_{}_{}", volume.namespace, volume.name, volume.volume_id)
 }
 
@@ -19,7 +19,7 @@ pub(super) async fn find(client: &Client, namespace: &str, id: &str) -> Result<v
     let name = id.split('_').nth(1).unwrap_or_default().to_owned();
     let target = v1::VolumeRef { namespace: namespace.to_owned(), name };
     match client.get_volume(target, v1::ReadOptions::default()).await.map(|found| found.volume) {
-        Ok(Some(volume)) if of(&volume) == id && volume.kind() == v1::VolumeKind::Named => Ok(volume),
+        Ok(Some(volume)) if for_volume(&volume) == id && volume.kind() == v1::VolumeKind::Named => Ok(volume),
         Err(error) if !matches!(error.code(), Some(Code::NotFound | Code::InvalidArgument)) => {
             Err(error.into())
         }

@@ -11,7 +11,7 @@ use crate::e2b::api::sandbox;
 use crate::error::ApiError;
 use crate::gateway::Gateway;
 use crate::request::auth::Caller;
-use crate::request::extract::{Json, Path};
+use crate::request::extract::{Created, Json, Path};
 use crate::tokens::signing::Purpose;
 
 #[derive(Serialize)]
@@ -25,8 +25,13 @@ pub(super) struct Volume {
 }
 
 impl Volume {
-    fn of(gateway: &Gateway, volume: &v1::Volume) -> Self {
-        Self { id: id::of(volume), name: volume.name.clone(), token: None, domain: sandbox::domain(gateway) }
+    fn new(gateway: &Gateway, volume: &v1::Volume) -> Self {
+        Self {
+            id: id::for_volume(volume),
+            name: volume.name.clone(),
+            token: None,
+            domain: sandbox::domain(gateway),
+        }
     }
 
     fn with_token(self, gateway: &Gateway, caller: &Caller) -> Self {
@@ -44,11 +49,11 @@ pub(super) async fn create(
     State(gateway): State<Gateway>,
     caller: Caller,
     Json(NewVolume { name }): Json<NewVolume>,
-) -> Result<(StatusCode, Json<Volume>), ApiError> {
+) -> Result<Created<Volume>, ApiError> {
     let request =
         v1::CreateVolumeRequest { namespace: caller.namespace().to_owned(), name, ..Default::default() };
     let volume = caller.client.create_volume(request).await?.volume.unwrap_or_default();
-    Ok((StatusCode::CREATED, Json(Volume::of(&gateway, &volume).with_token(&gateway, &caller))))
+    Ok(Created(Volume::new(&gateway, &volume).with_token(&gateway, &caller)))
 }
 
 pub(super) async fn get(
@@ -61,7 +66,7 @@ pub(super) async fn get(
         return Err(ApiError::new(Reason::PermissionDenied, message));
     }
     let volume = id::find(&caller.client, caller.namespace(), &id).await?;
-    Ok(Json(Volume::of(&gateway, &volume).with_token(&gateway, &caller)))
+    Ok(Json(Volume::new(&gateway, &volume).with_token(&gateway, &caller)))
 }
 
 pub(super) async fn list(
@@ -76,7 +81,7 @@ pub(super) async fn list(
     let volumes = caller.client.list_volumes(request).await?.volumes;
     // An older node also returns the others.
     let named = volumes.iter().filter(|volume| volume.kind() == v1::VolumeKind::Named);
-    Ok(Json(named.map(|volume| Volume::of(&gateway, volume)).collect()))
+    Ok(Json(named.map(|volume| Volume::new(&gateway, volume)).collect()))
 }
 
 pub(super) async fn delete(caller: Caller, Path(id): Path<String>) -> Result<StatusCode, ApiError> {

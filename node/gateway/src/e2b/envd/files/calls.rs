@@ -6,10 +6,11 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::entry::Entry;
-use super::target::{call, directory, file, from_home, required};
+use super::target::{call, directory, file, required};
 use super::words::Operation;
 use crate::e2b::envd::access::SandboxAccess;
 use crate::e2b::envd::connect::{EnvdError, Unary};
+use crate::e2b::envd::home::from_home;
 use crate::error::ApiError;
 use crate::request::extract::Json;
 

@@ -79,6 +79,7 @@ impl FromRequestParts<Gateway> for Authorized {
         let Query(query) = Query::<Parameters>::from_request_parts(parts, gateway).await?;
         let Parameters { path, username, signature, signature_expiration: expiration } = query;
         let addressed = parts.extensions.get::<Addressed>().map(|addressed| addressed.sandbox_id.clone());
+        // Without a signature, the request needs the access token.
         let Some(signature) = signature else {
             if addressed.is_none() {
                 let problem =
@@ -100,7 +101,7 @@ impl FromRequestParts<Gateway> for Authorized {
         let issuer = Box::pin(url.verify(gateway, &sandbox_id, &signature)).await?;
         Ok(Self {
             access: SandboxAccess::granted(
-                Admission::of(&parts.extensions),
+                Admission::from_extensions(&parts.extensions),
                 gateway,
                 &sandbox_id,
                 &issuer,
@@ -170,6 +171,7 @@ async fn write_all(
             return Err(ApiError::invalid("Content-Type", problem).into());
         }
     };
+    // The files before a failed one are still written.
     let written = writer.finish().await?;
     Ok(added.map(|()| written)?)
 }

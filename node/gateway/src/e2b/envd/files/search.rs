@@ -34,19 +34,20 @@ pub(super) async fn find(
     if let Some(found) = signers.find(matcher(&url)).await? {
         return Ok(Some(found));
     }
+    // Each client address gets the share of the queue that a namespace gets of other pools.
     let address = audit::address().map(|address| address.to_string()).unwrap_or_default();
-    let _place = signers.cluster_queue.take(&Claim::namespace(&address)).map_err(|_| overloaded())?;
-    let turn = timeout(gateway.own_client().deadline(), signers.cluster_turn.clone().lock_owned()).await;
-    let turn = turn.map_err(|_| overloaded())?;
+    let _queued = signers.cluster_queue.take(&Claim::namespace(&address)).map_err(|_| overloaded())?;
+    let guard = timeout(gateway.own_client().deadline(), signers.cluster_lock.clone().lock_owned()).await;
+    let guard = guard.map_err(|_| overloaded())?;
     let owned = gateway.clone();
-    // A task holds the turn, so that a client cannot skip the pause by disconnecting.
+    // A task holds the lock, so that a client cannot skip the pause by disconnecting.
     let search = gateway.tasks().spawn(async move {
         let began = Instant::now();
         let found = search_cluster(&owned, url).await;
         if !matches!(found, Ok(Some(_))) {
             sleep(began.elapsed().clamp(SHORTEST_PAUSE, LONGEST_PAUSE)).await;
         }
-        drop(turn);
+        drop(guard);
         found
     });
     search.await.unwrap_or(Ok(None))
@@ -68,7 +69,9 @@ async fn search_cluster(
     let key = gateway.key();
     let matches = matcher(&url);
     let found = try_blocking(move || derive(&key, &listed, matches)).await.ok().flatten();
-    let Some((id, token)) = found else { return Ok(of_other_gateway(gateway, url).await?.map(|(id, _)| id)) };
+    let Some((id, token)) = found else {
+        return Ok(try_other_gateways(gateway, url).await?.map(|signer| signer.sandbox_id));
+    };
     signers.remember(&id, &token);
     Ok(Some(id))
 }
@@ -77,16 +80,25 @@ pub(super) fn matcher(url: &v1::FindUrlSignerRequest) -> impl Fn(&str) -> bool +
     url_matcher(&url.before, &url.after, &url.signature)
 }
 
-/// Has the cluster try the keys of gateways with other tokens. Returns the sandbox's id and the issuer.
-pub(super) async fn of_other_gateway(
+/// The access token that has signed a URL.
+pub(super) struct Signer {
+    pub sandbox_id: String,
+    pub issuer: Issuer,
+}
+
+/// Has the cluster try the keys of gateways with other tokens.
+pub(super) async fn try_other_gateways(
     gateway: &Gateway,
     url: v1::FindUrlSignerRequest,
-) -> Result<Option<(String, Issuer)>, ApiError> {
+) -> Result<Option<Signer>, ApiError> {
     let found = match gateway.own_client().find_url_signer(url).await {
         Err(error) if error.code() == Some(Code::Unimplemented) => return Ok(None),
         found => found?,
     };
-    Ok(found.token.map(|token| (found.sandbox_id, Issuer::new(&token.token_id, &token.grants))))
+    Ok(found.token.map(|token| Signer {
+        sandbox_id: found.sandbox_id,
+        issuer: Issuer::new(&token.token_id, &token.grants),
+    }))
 }
 
 /// Returns the sandbox's id and the access token that matches.

@@ -54,7 +54,7 @@ impl SignedUrl<'_> {
         sandbox_id: &str,
         signature: &str,
     ) -> Result<Option<Issuer>, ApiError> {
-        let _turn = gateway.identities().signed_urls.turn(false).await?;
+        let _permit = gateway.identities().signed_urls.acquire(false).await?;
         let tokens = match gateway.own_client().list_sandbox_tokens(sandbox_id).await {
             // A cluster that lacks the call has no token IDs either.
             Err(error) if error.code() == Some(Code::Unimplemented) => Vec::new(),
@@ -73,7 +73,7 @@ impl SignedUrl<'_> {
         if let Ok(Some(issuer)) = try_blocking(search).await {
             return Ok(Some(issuer));
         }
-        Ok(search::of_other_gateway(gateway, url).await?.map(|(_, issuer)| issuer))
+        Ok(search::try_other_gateways(gateway, url).await?.map(|signer| signer.issuer))
     }
 
     /// Finds the sandbox of a URL that names none. The result must still be [verified](Self::verify).

@@ -5,16 +5,8 @@ use sandkeeper_client::{ClientError, Reason, v1};
 
 use crate::e2b::envd::access::SandboxAccess;
 use crate::e2b::envd::connect::EnvdError;
+use crate::e2b::envd::home::from_home;
 use crate::error::ApiError;
-
-/// A relative path starts at the user's home.
-pub(super) fn from_home(path: &str) -> String {
-    if path.starts_with('/') || path == "~" || path.starts_with("~/") {
-        path.to_owned()
-    } else {
-        format!("~/{path}")
-    }
-}
 
 /// An empty path would name the user's home, which no caller means to change.
 pub(super) fn required<'a>(field: &str, path: &'a str) -> Result<&'a str, ApiError> {

@@ -86,6 +86,7 @@ pub(super) async fn stream(
 ) -> Result<Response, EnvdError> {
     let mut expired = Box::pin(sleep(limit.unwrap_or(Duration::MAX)));
     let file = Some(directory(&access, &request.path));
+    // Events have absolute paths, and envd names them relative to the watched directory.
     let stat = v1::StatFileRequest { file: file.clone(), follow_links: true };
     let top = call(&access, || access.client.stat_file(stat.clone())).await;
     let top =

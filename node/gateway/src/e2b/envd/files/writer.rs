@@ -9,9 +9,10 @@ use sandkeeper_client::{FileBatch, Reason, v1};
 use serde::Serialize;
 
 use super::entry::metadata;
-use super::target::{call, file, from_home, with_envd_status};
+use super::target::{call, file, with_envd_status};
 use crate::e2b::envd::access::SandboxAccess;
 use crate::e2b::envd::connect::EnvdError;
+use crate::e2b::envd::home::from_home;
 use crate::error::ApiError;
 use crate::transfer::{self, Gathered};
 
@@ -54,12 +55,12 @@ impl<'a> Writer<'a> {
     ) -> Result<(), EnvdError> {
         let mut content = pin!(content.fuse());
         let gathered = transfer::gather(&mut content).await?;
-        let add_to_batch = |batch: &mut FileBatch| matches!(&gathered, Gathered::Whole(whole) if batch.push(&from_home(path), whole.clone()));
-        if add_to_batch(&mut self.batch) {
+        if self.try_batch(path, &gathered) {
             return Ok(());
         }
+        // Earlier files are written first. This one may then fit into the empty batch.
         self.flush().await?;
-        if add_to_batch(&mut self.batch) {
+        if self.try_batch(path, &gathered) {
             return Ok(());
         }
         let (Gathered::Whole(first) | Gathered::Part(first)) = gathered;
@@ -73,6 +74,12 @@ impl<'a> Writer<'a> {
     pub(super) async fn finish(mut self) -> Result<Vec<Written>, EnvdError> {
         self.flush().await?;
         Ok(self.written)
+    }
+
+    /// Adds a file to the batch. Returns false if it is incomplete or does not fit.
+    fn try_batch(&mut self, path: &str, gathered: &Gathered) -> bool {
+        let Gathered::Whole(whole) = gathered else { return false };
+        self.batch.push(&from_home(path), whole.clone())
     }
 
     async fn flush(&mut self) -> Result<(), EnvdError> {

@@ -28,7 +28,7 @@ const MAX_INPUT_BYTES: usize = 32 << 20;
 const INPUT_TIMEOUT: Duration = Duration::from_secs(300);
 
 pub(super) async fn send(access: SandboxAccess, request: Request) -> Result<Json<Empty>, EnvdError> {
-    let admission = Admission::of(request.extensions());
+    let admission = Admission::from_extensions(request.extensions());
     let body = read_body_within(request, MAX_INPUT_BYTES, "send the input in several calls").await?;
     // Parsing copies the text, and then decodes it.
     admission.hold(2 * body.len())?;

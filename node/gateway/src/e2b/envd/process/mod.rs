@@ -16,6 +16,7 @@ use self::messages::{Empty, ListResponse, Selected, Selector, SendSignalRequest,
 use self::output::Streaming;
 use super::access::SandboxAccess;
 use super::connect::{EnvdError, Enveloped, Unary};
+use super::home::from_home;
 use crate::error::ApiError;
 use crate::gateway::Gateway;
 use crate::request::extract::Json;
@@ -63,7 +64,7 @@ async fn start(
     let command = v1::ExecCommand {
         command: [process.cmd].into_iter().chain(process.args).collect(),
         envs,
-        working_dir: working_dir(cwd.clone()),
+        working_dir: working_dir(&cwd),
         stdin: pty.is_some() || stdin.unwrap_or(true),
         terminal: pty.map(Into::into),
         user: access.user.clone(),
@@ -93,14 +94,8 @@ fn daemon_variables(access: &SandboxAccess) -> BTreeMap<String, String> {
 }
 
 /// As in envd, a relative path starts at the user's home. The default is the image's directory, or else that home.
-fn working_dir(cwd: String) -> String {
-    if cwd.is_empty() {
-        ".".to_owned()
-    } else if cwd.starts_with('/') || cwd == "~" || cwd.starts_with("~/") {
-        cwd
-    } else {
-        format!("~/{cwd}")
-    }
+fn working_dir(cwd: &str) -> String {
+    if cwd.is_empty() { ".".to_owned() } else { from_home(cwd) }
 }
 
 /// Gives the failures of a start the codes and the words that envd gives them.
