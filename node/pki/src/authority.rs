@@ -9,10 +9,9 @@ use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer,
     KeyPair, KeyUsagePurpose, PublicKeyData, SanType, SubjectPublicKeyInfo,
 };
+use sandkeeper_system::unix_time;
 
-use crate::certificate::{
-    CertificateInfo, MAX_BACKDATING, SERIAL_PREFIX, certificates_from_pem, decode, hex, unix_nanos,
-};
+use crate::certificate::{CertificateInfo, MAX_BACKDATING, SERIAL_PREFIX, certificates_from_pem, decode};
 use crate::error::Error;
 use crate::files;
 use crate::identity::{Identity, Kind, SCHEME, check_cluster};
@@ -258,7 +257,7 @@ impl Authority {
 fn ca_params(cluster: &str, purpose: &str, depth: BasicConstraints) -> Result<CertificateParams, Error> {
     check_cluster(cluster)?;
     // Verifiers find an issuer by its name, so the old and the new CA of a rotation need different names.
-    let name = format!("Sandkeeper {purpose} {} {cluster}", hex(&random::<4>()?));
+    let name = format!("Sandkeeper {purpose} {} {cluster}", hex::encode(random::<4>()?));
     let mut params = base_params(&name, format!("{SCHEME}{cluster}"), CA_LIFETIME, SystemTime::now())?;
     params.is_ca = IsCa::Ca(depth);
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
@@ -278,7 +277,7 @@ fn base_params(
     let mut params = CertificateParams::default();
     params.not_before = (now - Duration::from_secs(lifetime.as_secs() / 10).min(MAX_BACKDATING)).into();
     params.not_after = (now + Duration::from_secs(lifetime.as_secs())).into();
-    let serial = [&SERIAL_PREFIX[..], &unix_nanos(enrolled).to_be_bytes(), &random::<8>()?].concat();
+    let serial = [&SERIAL_PREFIX[..], &unix_time::to_nanos(enrolled).to_be_bytes(), &random::<8>()?].concat();
     params.serial_number = Some(serial.into());
     params.distinguished_name = DistinguishedName::new();
     let name: String = name.chars().take(MAX_COMMON_NAME_CHARS).collect();

@@ -1,11 +1,11 @@
 //! Reading certificates. Nothing here checks whether a certificate is trusted.
 
-use std::fmt::Write as _;
 use std::net::IpAddr;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use aws_lc_rs::digest::{SHA256, digest};
 use base64::prelude::{BASE64_STANDARD, Engine as _};
+use sandkeeper_system::unix_time;
 use x509_parser::pem::Pem;
 use x509_parser::prelude::{ASN1Time, FromDer as _, GeneralName, X509Certificate};
 
@@ -61,6 +61,7 @@ impl CertificateInfo {
                 _ => {}
             }
         }
+        // A certificate with several identities is ambiguous, and gets none.
         let uri = if let [uri] = uris[..] { Some(uri) } else { None };
         let not_before = system_time(certificate.validity().not_before);
         let enrolled = enrolment_time(certificate.raw_serial());
@@ -86,7 +87,7 @@ impl CertificateInfo {
 
     /// The enrolment time in Unix nanoseconds.
     pub fn enrolled_nanos(&self) -> i64 {
-        unix_nanos(self.enrolled)
+        unix_time::to_nanos(self.enrolled)
     }
 
     /// The lifetime that the certificate was issued with: its validity period without the backdating.
@@ -106,13 +107,14 @@ impl CertificateInfo {
     }
 }
 
+/// The backdating is a tenth of the lifetime, and so an eleventh of the validity period.
 fn backdating_within(period: Duration) -> Duration {
     Duration::from_secs(period.as_secs() / 11).min(MAX_BACKDATING)
 }
 
 /// The SHA-256 digest of a certificate in DER format, as 64 lowercase hex digits.
 pub fn fingerprint(der: &[u8]) -> String {
-    hex(digest(&SHA256, der).as_ref())
+    hex::encode(digest(&SHA256, der))
 }
 
 /// The certificates of a PEM text in DER format. There is at least one.
@@ -151,17 +153,6 @@ pub(crate) fn pem_blocks(pem: &str, label: &str) -> Result<Vec<Vec<u8>>, Error> 
 
 pub(crate) fn decode(der: &[u8]) -> Result<X509Certificate<'_>, Error> {
     Ok(X509Certificate::from_der(der).map_err(malformed)?.1)
-}
-
-pub(crate) fn hex(bytes: &[u8]) -> String {
-    bytes.iter().fold(String::new(), |mut text, byte| {
-        let _ = write!(text, "{byte:02x}");
-        text
-    })
-}
-
-pub(crate) fn unix_nanos(time: SystemTime) -> i64 {
-    i64::try_from(time.duration_since(UNIX_EPOCH).unwrap_or_default().as_nanos()).unwrap_or(i64::MAX)
 }
 
 fn malformed(error: impl std::fmt::Display) -> Error {

@@ -1,11 +1,11 @@
 //! The files of a TLS directory. The first three are named as in a Kubernetes TLS secret.
 
 use std::fs::{DirBuilder, File};
-use std::io::{self, Read as _, Write as _};
+use std::io::{self, Read as _};
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::Path;
 
-use tempfile::NamedTempFile;
+use sandkeeper_system::Replacement;
 
 use crate::error::Error;
 
@@ -36,14 +36,9 @@ pub fn create_dir(dir: &Path) -> Result<(), Error> {
 pub fn write(dir: &Path, name: &str, contents: &str) -> Result<(), Error> {
     create_dir(dir)?;
     let path = dir.join(name);
-    let replace = || {
-        let mut file = NamedTempFile::new_in(dir)?;
-        file.write_all(contents.as_bytes())?;
-        file.as_file().sync_all()?;
-        file.persist(&path)?;
-        File::open(dir)?.sync_all()
-    };
-    replace().map_err(failed("write", &path))
+    Replacement::begin(&path)
+        .and_then(|file| file.commit(contents.as_bytes()))
+        .map_err(failed("write", &path))
 }
 
 /// Writes `ca.crt`, `tls.key` and then `tls.crt`, so a directory that has `tls.crt` is complete.

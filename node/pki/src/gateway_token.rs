@@ -6,7 +6,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::{STANDARD_NO_PAD, URL_SAFE_NO_PAD};
 
 /// Begins the token for the commands, files and ports of one sandbox.
-pub const SANDBOX_PREFIX: &str = "sks_";
+pub const SANDBOX_PREFIX: &str = sandkeeper_vocabulary::tokens::SANDBOX_PREFIX;
 
 /// What a token stands for.
 #[derive(Clone, Debug)]
@@ -47,8 +47,8 @@ pub fn url_matcher(
     signature: &str,
 ) -> impl Fn(&str) -> bool + Clone + Send + use<> {
     let mut start = Context::new(&SHA256);
-    let after = after.to_owned();
     start.update(before.as_bytes());
+    let after = after.to_owned();
     // The time that a comparison of digests takes reveals nothing about the expected signature.
     let presented = digest(&SHA256, signature.as_bytes());
     move |token: &str| {

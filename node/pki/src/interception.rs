@@ -9,7 +9,7 @@ use rcgen::{
 };
 
 use crate::authority::{Issued, MAX_COMMON_NAME_CHARS, host_name};
-use crate::certificate::{CertificateInfo, certificates_from_pem, hex};
+use crate::certificate::{CertificateInfo, certificates_from_pem};
 use crate::error::Error;
 use crate::keys::{generate_key, parse_key, random};
 
@@ -29,7 +29,7 @@ impl InterceptionAuthority {
     pub fn generate() -> Result<Issued, Error> {
         let key = generate_key()?;
         let now = SystemTime::now();
-        let name = format!("Sandkeeper egress proxy {}", hex(&random::<4>()?));
+        let name = format!("Sandkeeper egress proxy {}", hex::encode(random::<4>()?));
         let mut params = params(&name, now - BACKDATING, now + LIFETIME)?;
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];

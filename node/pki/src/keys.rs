@@ -24,15 +24,15 @@ pub struct KeyRequest {
 impl KeyRequest {
     /// Generates an ECDSA P-384 key.
     pub fn generate() -> Result<Self, Error> {
-        Self::of(&generate_key()?)
+        Self::from_key_pair(&generate_key()?)
     }
 
     /// Creates a request for an existing key. A renewal that keeps the key replaces only one file, and so is atomic.
     pub fn for_key(key: &str) -> Result<Self, Error> {
-        Self::of(&parse_key(key)?)
+        Self::from_key_pair(&parse_key(key)?)
     }
 
-    fn of(key: &KeyPair) -> Result<Self, Error> {
+    fn from_key_pair(key: &KeyPair) -> Result<Self, Error> {
         let mut params = CertificateParams::default();
         params.distinguished_name = DistinguishedName::new();
         Ok(Self { key: key.serialize_pem(), request: params.serialize_request(key)?.pem()? })
