@@ -89,7 +89,7 @@ impl CoalescingSocket {
         }
     }
 
-    fn count(&mut self, buffered: usize) -> usize {
+    fn add_buffered(&mut self, buffered: usize) -> usize {
         self.buffered += buffered as u64;
         buffered
     }
@@ -128,7 +128,7 @@ impl AsyncRead for CoalescingSocket {
 
 impl AsyncWrite for CoalescingSocket {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.waiting).poll_write(cx, bytes).map_ok(|buffered| self.count(buffered))
+        Pin::new(&mut self.waiting).poll_write(cx, bytes).map_ok(|buffered| self.add_buffered(buffered))
     }
 
     fn poll_write_vectored(
@@ -139,7 +139,9 @@ impl AsyncWrite for CoalescingSocket {
         if slices.iter().map(|slice| slice.len()).sum::<usize>() >= DIRECT_BYTES {
             return self.poll_write_direct(cx, slices);
         }
-        Pin::new(&mut self.waiting).poll_write_vectored(cx, slices).map_ok(|buffered| self.count(buffered))
+        Pin::new(&mut self.waiting)
+            .poll_write_vectored(cx, slices)
+            .map_ok(|buffered| self.add_buffered(buffered))
     }
 
     fn is_write_vectored(&self) -> bool {

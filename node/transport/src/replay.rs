@@ -36,7 +36,8 @@ pub struct Position {
 impl Position {
     /// Moves past one more message.
     pub fn advance(&mut self, weight: usize) {
-        (self.sequence, self.weight) = (self.sequence + 1, self.weight + weight);
+        self.sequence += 1;
+        self.weight += weight;
     }
 }
 
@@ -84,7 +85,7 @@ impl<T> Replay<T> {
         self.kept.push_back((message, weight));
     }
 
-    /// The next message to send, with its number.
+    /// Marks the next message as sent, and returns it with its number.
     pub fn next_unsent(&mut self) -> Option<(u64, &T)> {
         let (message, _) = self.kept.get(self.sent)?;
         self.sent += 1;

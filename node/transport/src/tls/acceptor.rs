@@ -94,7 +94,9 @@ impl Acceptor {
             self.report(remote, reason);
         };
         let mut first = [0];
-        stream.peek(&mut first).await.ok().filter(|read| *read > 0)?;
+        if stream.peek(&mut first).await.ok()? == 0 {
+            return None;
+        }
         let policy = self.policy.clone();
         if first != [TLS_HANDSHAKE_RECORD] {
             let info = ConnectionInfo { remote, ..ConnectionInfo::default() };
@@ -110,6 +112,8 @@ impl Acceptor {
             refusal::decline_tls(stream).await;
             return None;
         };
+        // The configuration is built for each connection, because the credentials reload and the policy sees the
+        // address.
         let loaded = credentials.for_handshake();
         let admits = move |certificate| {
             Policy::admits(policy.as_ref(), &ConnectionInfo { remote, tls: true, certificate })
@@ -124,7 +128,7 @@ impl Acceptor {
         match TlsAcceptor::from(config).accept(socket(stream, self.coalesce)).into_fallible().await {
             Ok(tls) => {
                 let (_, session) = tls.get_ref();
-                let info = ConnectionInfo::of_tls(remote, session).ok()?;
+                let info = ConnectionInfo::from_tls(remote, session).ok()?;
                 let trust = Trust::new(credentials, Arc::clone(&loaded.roots), Side::Client, session);
                 Some(Connection::new(Box::new(tls), info, trust, self.policy.clone()))
             }
@@ -141,8 +145,14 @@ impl Acceptor {
 struct Handshakes {
     acceptor: Arc<Acceptor>,
     tasks: JoinSet<Option<Connection>>,
-    /// The same tasks, oldest first.
-    started: VecDeque<(Instant, Option<SocketAddr>, AbortHandle)>,
+    /// The handshakes in `tasks`, oldest first.
+    started: VecDeque<Started>,
+}
+
+struct Started {
+    at: Instant,
+    remote: Option<SocketAddr>,
+    task: AbortHandle,
 }
 
 impl Handshakes {
@@ -152,7 +162,7 @@ impl Handshakes {
     ) -> Option<io::Result<Connection>> {
         loop {
             let full = self.started.len() >= self.acceptor.max_handshakes;
-            let evictable = self.started.front().filter(|_| full).map(|(start, ..)| *start + EVICTION_AGE);
+            let evictable = self.started.front().filter(|_| full).map(|oldest| oldest.at + EVICTION_AGE);
             let accept = async {
                 if let Some(time) = evictable {
                     sleep_until(time).await;
@@ -163,7 +173,7 @@ impl Handshakes {
                 biased;
                 Some(ended) = self.tasks.join_next_with_id() => {
                     let (id, connection) = ended.unwrap_or_else(|aborted| (aborted.id(), None));
-                    self.started.retain(|(.., task)| task.id() != id);
+                    self.started.retain(|started| started.task.id() != id);
                     if let Some(connection) = connection {
                         return Some(Ok(connection));
                     }
@@ -177,9 +187,9 @@ impl Handshakes {
     }
 
     fn start(&mut self, stream: TcpStream, evict: bool) {
-        if evict && let Some((_, remote, oldest)) = self.started.pop_front() {
-            oldest.abort();
-            self.acceptor.report(remote, "too many handshakes are in progress");
+        if evict && let Some(oldest) = self.started.pop_front() {
+            oldest.task.abort();
+            self.acceptor.report(oldest.remote, "too many handshakes are in progress");
         }
         let acceptor = Arc::clone(&self.acceptor);
         let remote = stream.peer_addr().ok();
@@ -191,6 +201,6 @@ impl Handshakes {
             }
             ended.ok().flatten()
         });
-        self.started.push_back((Instant::now(), remote, task));
+        self.started.push_back(Started { at: Instant::now(), remote, task });
     }
 }

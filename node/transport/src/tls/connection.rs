@@ -35,7 +35,7 @@ pub struct ConnectionInfo {
 }
 
 impl ConnectionInfo {
-    pub(super) fn of_tls(remote: Option<SocketAddr>, session: &CommonState) -> io::Result<Self> {
+    pub(super) fn from_tls(remote: Option<SocketAddr>, session: &CommonState) -> io::Result<Self> {
         let leaf = session.peer_certificates().and_then(<[_]>::first);
         let certificate =
             leaf.map(|leaf| CertificateInfo::parse(leaf)).transpose().map_err(io::Error::other)?;
@@ -160,7 +160,7 @@ impl Connection {
         &self.info
     }
 
-    fn open(&mut self, cx: &mut Context<'_>) -> io::Result<Pin<&mut Box<dyn Io>>> {
+    fn ensure_open(&mut self, cx: &mut Context<'_>) -> io::Result<Pin<&mut Box<dyn Io>>> {
         self.closed = self.closed || self.monitor.as_mut().is_some_and(|task| task.poll_unpin(cx).is_ready());
         if self.closed {
             return Err(io::Error::new(io::ErrorKind::ConnectionAborted, "the peer is no longer trusted"));
@@ -181,13 +181,13 @@ impl AsyncRead for Connection {
         cx: &mut Context<'_>,
         into: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        self.open(cx)?.poll_read(cx, into)
+        self.ensure_open(cx)?.poll_read(cx, into)
     }
 }
 
 impl AsyncWrite for Connection {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        self.open(cx)?.poll_write(cx, bytes)
+        self.ensure_open(cx)?.poll_write(cx, bytes)
     }
 
     fn poll_write_vectored(
@@ -195,7 +195,7 @@ impl AsyncWrite for Connection {
         cx: &mut Context<'_>,
         slices: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        self.open(cx)?.poll_write_vectored(cx, slices)
+        self.ensure_open(cx)?.poll_write_vectored(cx, slices)
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -203,11 +203,11 @@ impl AsyncWrite for Connection {
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.open(cx)?.poll_flush(cx)
+        self.ensure_open(cx)?.poll_flush(cx)
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.open(cx)?.poll_shutdown(cx)
+        self.ensure_open(cx)?.poll_shutdown(cx)
     }
 }
 

@@ -5,12 +5,13 @@ use std::path::{Path, PathBuf};
 use std::slice;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime};
 
 use rustls::RootCertStore;
 use rustls::pki_types::UnixTime;
 use rustls::sign::CertifiedKey;
 use sandkeeper_pki::{CertificateInfo, Error, Identity, Kind, files};
+use sandkeeper_system::unix_time;
 use tokio::sync::{Notify, watch};
 use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
@@ -60,6 +61,7 @@ impl Loaded {
         let bundle = parse_chain(&texts.ca).map_err(in_file(files::CA))?;
         let roots = root_store(&bundle).map_err(in_file(files::CA))?;
         let mut chain = parse_chain(&texts.certificate).map_err(in_file(files::CERTIFICATE))?;
+        // An expired certificate must load too, so it is verified at the end of its validity.
         let time = SystemTime::now().min(CertificateInfo::parse(&chain[0])?.not_after);
         let (info, identity) = verify_own(&roots, &chain, time).map_err(in_file(files::CERTIFICATE))?;
         let trusted = bundle.iter().map(|root| sandkeeper_pki::fingerprint(root)).collect();
@@ -87,7 +89,7 @@ fn verify_own(
     chain: &Chain,
     time: SystemTime,
 ) -> Result<(CertificateInfo, Identity), Error> {
-    let time = UnixTime::since_unix_epoch(time.duration_since(UNIX_EPOCH).unwrap_or_default());
+    let time = UnixTime::since_unix_epoch(unix_time::since_epoch(time));
     let info = CertificateInfo::parse(&chain[0])?;
     let identity = info.identity.clone().ok_or_else(|| {
         Error::invalid("the certificate needs exactly one URI name of the form spiffe://CLUSTER/ROLE/NAME")

@@ -240,7 +240,7 @@ impl Dialer {
         let name = ServerName::try_from(host.to_owned()).unwrap_or_else(|_| remote.ip().into());
         let mut tls = TlsConnector::from(config).connect(name, socket(stream, coalesce)).await?;
         let (_, session) = tls.get_ref();
-        let info = ConnectionInfo::of_tls(Some(remote), session)?;
+        let info = ConnectionInfo::from_tls(Some(remote), session)?;
         let trust =
             trusted.and_then(|(credentials, roots)| Trust::new(credentials, roots, Side::Server, session));
         if !Policy::admits(self.policy.as_ref(), &info) {
