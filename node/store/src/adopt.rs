@@ -6,8 +6,9 @@ use uuid::Uuid;
 use crate::checkpoint::CheckpointRef;
 use crate::error::Error;
 use crate::formats::manifest::{Block, Pack};
+use crate::formats::names::ObjectName;
 use crate::progress::Progress;
-use crate::store::{Store, locate};
+use crate::store::{Store, StoredManifest, locate};
 use crate::verify::Verifier;
 
 /// The most packs that are copied at a time.
@@ -25,12 +26,12 @@ impl Store {
         cluster: Uuid,
         progress: &Progress,
     ) -> Result<CheckpointRef, Error> {
-        let (source, id) = locate(checkpoint)?;
-        let (manifest, encoded) = self.read_encoded_manifest(checkpoint).await?;
+        let ObjectName { cluster: source, id } = locate(checkpoint)?;
+        let StoredManifest { manifest, encoded } = self.read_encoded_manifest(checkpoint).await?;
         let absent = Verifier::new(self).bad_packs(cluster, &manifest).await?;
-        let packs = (0..).zip(manifest.packs.iter().copied().zip(manifest.blocks_by_pack()));
+        let numbered = (0..).zip(manifest.packs.iter().copied().zip(manifest.blocks_by_pack()));
         let packs: Vec<_> =
-            packs.filter(|(number, _)| absent.contains_key(number)).map(|(_, pack)| pack).collect();
+            numbered.filter(|(number, _)| absent.contains_key(number)).map(|(_, pack)| pack).collect();
         let geometry = manifest.geometry;
         let copy = |(pack, blocks): (Pack, Vec<Block>)| async move {
             let bytes = self.read_pack(source, pack, blocks, geometry, progress).await?;

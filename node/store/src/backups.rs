@@ -17,7 +17,7 @@ use tokio::fs::File;
 use uuid::Uuid;
 
 use crate::backend::{Backend, Route, connect, directory};
-use crate::error::{Error, blocking};
+use crate::error::{Error, blocking_or_shutdown};
 use crate::store::process_environment;
 use crate::store_url::StoreUrl;
 
@@ -86,9 +86,11 @@ impl BackupId {
             return None;
         };
         let (time, revision) = file.strip_suffix(".sk")?.rsplit_once('-')?;
-        let time = time.is_ascii().then_some(time)?;
-        let time = format!("{}:{}:{}", time.get(..13)?, time.get(13..15)?, time.get(15..)?);
-        let time = humantime::parse_rfc3339(&time).ok().filter(|time| *time >= UNIX_EPOCH)?;
+        if !time.is_ascii() {
+            return None;
+        }
+        let with_colons = format!("{}:{}:{}", time.get(..13)?, time.get(13..15)?, time.get(15..)?);
+        let time = humantime::parse_rfc3339(&with_colons).ok().filter(|time| *time >= UNIX_EPOCH)?;
         let id = Self { time, revision: revision.parse().ok()?, cluster: cluster.parse().ok()? };
         (id.name() == name).then_some(id)
     }
@@ -113,41 +115,42 @@ impl BackupStore {
     /// Opens a store with the credentials in the environment of this process. Does not contact it.
     pub async fn open(url: &StoreUrl) -> Result<Self, BackupStoreError> {
         let shared = Arc::new(url.clone());
-        let opened = blocking(move || match connect::client(&shared.location, &process_environment()) {
-            Ok(client) => Ok(Self { backend: Backend::new(shared, Route::Direct(client)) }),
-            Err(error) => Err(Error::Invalid(error.to_string())),
-        });
+        let opened =
+            blocking_or_shutdown(move || match connect::client(&shared.location, &process_environment()) {
+                Ok(client) => Ok(Self { backend: Backend::new(shared, Route::Direct(client)) }),
+                Err(error) => Err(Error::Invalid(error.to_string())),
+            });
         opened.await.map_err(|error| BackupStoreError::new(url, error))
     }
 
     /// Creates a directory store unless it exists. Does nothing for a remote store.
     pub async fn create(&self) -> Result<(), BackupStoreError> {
-        self.explain(self.backend.in_directory("create the directory", 0, directory::create).await)
+        self.with_context(self.backend.in_directory("create the directory", 0, directory::create).await)
     }
 
     /// Whether it is a directory on one of this machine's own disks.
     pub async fn is_on_local_disk(&self) -> Result<bool, BackupStoreError> {
         let is_local =
             |root: &Path| Ok(LOCAL_FILE_SYSTEMS.contains(&(rustix::fs::statfs(root)?.f_type as u32)));
-        self.explain(self.backend.in_directory("examine the directory", 0, is_local).await)
+        self.with_context(self.backend.in_directory("examine the directory", 0, is_local).await)
     }
 
     /// The clusters that have objects of any kind in the store.
     pub async fn clusters(&self) -> Result<Vec<Uuid>, BackupStoreError> {
-        let names = self.explain(self.backend.directories("clusters").await)?;
+        let names = self.with_context(self.backend.directories("clusters").await)?;
         Ok(names.iter().filter_map(|name| name.parse().ok()).collect())
     }
 
     /// Deletes one backup. One that does not exist is not an error.
     pub async fn delete(&self, id: BackupId) -> Result<(), BackupStoreError> {
-        self.explain(self.backend.delete(vec![id.name()]).await)
+        self.with_context(self.backend.delete(vec![id.name()]).await)
     }
 
     /// The backups of a cluster with their sizes, oldest first.
     pub async fn list(&self, cluster: Uuid) -> Result<Vec<(BackupId, u64)>, BackupStoreError> {
         let mut found = Vec::new();
         let add = |name: &str, bytes| found.extend(BackupId::parse(name).map(|id| (id, bytes)));
-        self.explain(self.backend.list(&prefix(cluster), add).await)?;
+        self.with_context(self.backend.list(&prefix(cluster), add).await)?;
         found.sort_unstable();
         Ok(found)
     }
@@ -170,7 +173,7 @@ impl BackupStore {
             };
             self.backend.in_directory("set the mode of a backup", 0, private).await
         };
-        self.explain(upload.await)
+        self.with_context(upload.await)
     }
 
     /// Writes a backup to the existing, empty `file`. The caller verifies it.
@@ -180,7 +183,7 @@ impl BackupStore {
             let mut opened = opened.map_err(|error| Error::image(file, error))?;
             self.backend.get_file(&id.name(), &mut opened, file).await
         };
-        self.explain(download.await)
+        self.with_context(download.await)
     }
 
     /// Deletes the oldest backups of the cluster of `newest` until `keep` remain, and returns how many it deleted. It
@@ -188,24 +191,24 @@ impl BackupStore {
     pub async fn prune(&self, newest: BackupId, keep: usize) -> Result<usize, BackupStoreError> {
         let mut names: Vec<_> = self.list(newest.cluster).await?.iter().map(|(id, _)| id.name()).collect();
         let Some(at) = names.iter().position(|name| *name == newest.name()) else {
-            return self.explain(Err(Error::Missing { object: newest.name() }));
+            return self.with_context(Err(Error::Missing { object: newest.name() }));
         };
         names.remove(at);
         names.truncate(names.len().saturating_sub(keep.saturating_sub(1)));
         let deleted = names.len();
-        self.explain(self.backend.delete(names).await)?;
+        self.with_context(self.backend.delete(names).await)?;
         // A leader that is killed during an upload leaves a temporary file.
         let abandoned = move |root: &Path| {
             let files = directory::temporary_files(root, &prefix(newest.cluster))?;
             let is_older = |name: &str| BackupId::parse(name).is_some_and(|id| id < newest);
-            let mut older = files.iter().filter(|(_, name)| is_older(name));
-            older.try_for_each(|(file, _)| directory::remove_temporary(file))
+            let mut older = files.iter().filter(|file| is_older(&file.object));
+            older.try_for_each(|file| directory::remove_temporary(&file.path))
         };
-        self.explain(self.backend.in_directory("delete temporary files", 0, abandoned).await)?;
+        self.with_context(self.backend.in_directory("delete temporary files", 0, abandoned).await)?;
         Ok(deleted)
     }
 
-    fn explain<T>(&self, result: Result<T, Error>) -> Result<T, BackupStoreError> {
+    fn with_context<T>(&self, result: Result<T, Error>) -> Result<T, BackupStoreError> {
         result.map_err(|error| BackupStoreError::new(&self.backend.url, error))
     }
 }

@@ -9,7 +9,7 @@ use std::ops::Range;
 use uuid::Uuid;
 
 use crate::backend::buffers::{BLOB_PART_BYTES, Buffer};
-use crate::error::{Error, blocking};
+use crate::error::{Error, blocking_or_shutdown};
 use crate::formats::names::ObjectId;
 use crate::progress::Progress;
 use crate::store::Store;
@@ -64,7 +64,7 @@ impl Store {
     /// Writes one part of a blob.
     pub async fn write_blob_part(&self, blob: BlobRef, number: u64, part: BlobPart) -> Result<(), Error> {
         let mut buffer = part.0;
-        let object = blocking(move || {
+        let object = blocking_or_shutdown(move || {
             let hash = blake3::hash(&buffer.bytes);
             buffer.bytes.extend(hash.as_bytes());
             Ok(buffer)
@@ -79,7 +79,7 @@ impl Store {
         let buffer = self.blob_buffers.take().await?;
         let range = 0..length + HASH_BYTES;
         let mut buffer = self.backend.get_range_into(buffer, &name, range).await?;
-        blocking(move || {
+        blocking_or_shutdown(move || {
             let (bytes, hash) = buffer.bytes.split_at(length as usize);
             if blake3::hash(bytes) != *hash {
                 return Err(Error::damaged(&name, "its hash differs"));

@@ -1,5 +1,8 @@
 //! Garbage collection: mark and sweep, with the marks kept in the store as dated garbage lists.
 //!
+//! An upload writes *packs* of compressed blocks, a *label* with its volume's name and time, and last a *manifest* that
+//! lists the packs of its checkpoint. Their names begin with their *owner*: the volume, salvaged copy, repair or blob.
+//!
 //! A run lists the objects first and asks for the roots afterwards. Each listed object was written by an upload that
 //! was open at the time. When the roots are read, that upload is still open, or is recorded, or will never be
 //! recorded. So a listed object that is neither open nor referenced is garbage.
@@ -18,13 +21,16 @@ use std::time::{Duration, Instant, SystemTime};
 
 use futures::{StreamExt, TryStreamExt, stream};
 use sandkeeper_failpoints::{Bug, Mark, mark, planted};
+use sandkeeper_system::unix_time;
+use sandkeeper_vocabulary::nanos;
 use tracing::warn;
 use uuid::Uuid;
 
 use crate::backend::directory;
 use crate::checkpoint::CheckpointRef;
-use crate::error::{Error, blocking};
-use crate::formats::names::{ListId, ObjectId, garbage_prefix, volumes_prefix};
+use crate::error::{Error, blocking_or_shutdown};
+use crate::formats::manifest::Pack;
+use crate::formats::names::{ListId, ObjectId, ObjectName, garbage_prefix, volumes_prefix};
 use crate::formats::{envelope, garbage};
 use crate::store::{Store, locate};
 
@@ -33,7 +39,7 @@ const CONCURRENT_MANIFESTS: usize = 4;
 /// The most labels that a run reads at a time.
 const CONCURRENT_LABELS: usize = 16;
 /// An upload is newer than a checkpoint if it is dated this much later. Different clocks have dated the two.
-const MAX_SKEW_NANOS: i64 = 3_600_000_000_000;
+const MAX_SKEW_NANOS: i64 = nanos::HOUR;
 
 /// What garbage collection must keep.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -74,6 +80,15 @@ pub struct Collection {
 /// Objects with their sizes.
 type Objects = BTreeMap<ObjectId, u64>;
 
+/// What a run finds when it reads the manifest of a checkpoint in use.
+enum Root {
+    Read(ObjectId, Vec<Pack>),
+    /// It is missing or damaged.
+    Lost(ObjectId),
+    /// It is missing or damaged, and belongs to another cluster.
+    Foreign,
+}
+
 /// A referenced manifest that is missing or damaged.
 struct LostManifest {
     id: ObjectId,
@@ -103,7 +118,7 @@ impl Store {
             .list(&garbage_prefix(cluster), |name, _| lists.extend(ListId::parse(cluster, name)))
             .await?;
         let mut objects = Objects::new();
-        let add = |name: &str, size| objects.extend(ObjectId::parse(name).map(|(_, id)| (id, size)));
+        let add = |name: &str, size| objects.extend(ObjectName::parse(name).map(|name| (name.id, size)));
         self.backend.list(&volumes_prefix(cluster), add).await?;
         let listed = objects.len() as u64;
         let listed_bytes = objects.values().sum::<u64>();
@@ -116,8 +131,9 @@ impl Store {
 
         let mut roots = roots().await.map_err(|error| Error::Roots(error.to_string()))?;
         let date = unix_millis(now + started.elapsed());
-        let lost = self.remove_referenced(cluster, &mut roots, &mut objects).await?;
-        objects.retain(|object, _| !roots.is_open(object));
+        let mut unreferenced = objects;
+        let lost = self.remove_referenced(cluster, &mut roots, &mut unreferenced).await?;
+        unreferenced.retain(|object, _| !roots.is_open(object));
 
         let mut result = Collection { listed, lost_manifests: lost.len() as u64, ..Collection::default() };
         let is_expired =
@@ -125,24 +141,25 @@ impl Store {
         // If overlapping runs marked an object twice, the newer mark counts.
         lists.sort_unstable();
         for list in lists.into_iter().rev() {
-            let deleted = self.sweep(cluster, list, is_expired(list), &lost, &mut objects).await?;
+            let deleted = self.sweep(cluster, list, is_expired(list), &lost, &mut unreferenced).await?;
             result.deleted += deleted.len() as u64;
             result.deleted_bytes += deleted.values().sum::<u64>();
         }
         result.stored_bytes = listed_bytes - result.deleted_bytes;
-        result.marked = objects.len() as u64;
-        let unmarked: Vec<_> = objects.into_keys().collect();
+        // The sweeps have taken out every object that has a mark.
+        let unmarked: Vec<_> = unreferenced.into_keys().collect();
+        result.marked = unmarked.len() as u64;
         for objects in unmarked.chunks(garbage::MAX_OBJECTS) {
             self.write_list(cluster, date, objects.to_vec()).await?;
         }
 
-        let abandoned = temporary.into_iter().filter(|(_, name)| {
-            ObjectId::parse(name).is_some_and(|(_, object)| !roots.is_open(&object))
-                || ListId::parse(cluster, name).is_some_and(is_expired)
+        let abandoned = temporary.into_iter().filter(|file| {
+            ObjectName::parse(&file.object).is_some_and(|name| !roots.is_open(&name.id))
+                || ListId::parse(cluster, &file.object).is_some_and(is_expired)
         });
-        for (file, _) in abandoned.collect::<Vec<_>>() {
+        for file in abandoned.collect::<Vec<_>>() {
             self.backend
-                .in_directory("delete a file", 0, move |_| directory::remove_temporary(&file))
+                .in_directory("delete a file", 0, move |_| directory::remove_temporary(&file.path))
                 .await?;
         }
         Ok(result)
@@ -160,30 +177,34 @@ impl Store {
         checkpoints.sort_unstable();
         checkpoints.dedup();
         let read = |checkpoint: CheckpointRef| async move {
-            let (writer, id) = locate(&checkpoint)?;
+            let ObjectName { cluster: writer, id } = locate(&checkpoint)?;
             match self.read_manifest(&checkpoint).await {
-                Err(error) if error.is_damage() && writer != cluster => Ok::<_, Error>(None),
+                Err(error) if error.is_damage() && writer != cluster => Ok::<_, Error>(Root::Foreign),
                 Err(error) if error.is_damage() => {
                     mark(Mark::ManifestLost);
                     warn!(%error, "cannot read a manifest; keeping the objects that it may refer to");
-                    Ok(Some((id, None)))
+                    Ok(Root::Lost(id))
                 }
-                manifest => Ok(Some((id, Some(manifest?.packs)))),
+                manifest => Ok(Root::Read(id, manifest?.packs)),
             }
         };
         let mut manifests = pin!(stream::iter(checkpoints).map(read).buffer_unordered(CONCURRENT_MANIFESTS));
-        while let Some(manifest) = manifests.try_next().await? {
-            let Some((id, packs)) = manifest else { continue };
+        while let Some(root) = manifests.try_next().await? {
+            let (id, packs) = match root {
+                Root::Foreign => continue,
+                Root::Read(id, packs) => (id, packs),
+                Root::Lost(id) => {
+                    let time = roots.times.get(&id.name(cluster)).copied().unwrap_or(i64::MAX);
+                    lost.push(LostManifest { id, horizon: time.saturating_add(MAX_SKEW_NANOS) });
+                    (id, Vec::new())
+                }
+            };
             objects.remove(&id);
             objects.remove(&id.label());
-            let Some(packs) = packs else {
-                let time = roots.times.get(&id.name(cluster)).copied().unwrap_or(i64::MAX);
-                lost.push(LostManifest { id, horizon: time.saturating_add(MAX_SKEW_NANOS) });
-                continue;
-            };
             for pack in packs {
-                let shared = (pack.id.owner, pack.id.sequence) != (id.owner, id.sequence);
-                if !(shared && planted(Bug::CollectSharedPacks)) {
+                let is_shared = (pack.id.owner, pack.id.sequence) != (id.owner, id.sequence);
+                // Only tests plant this bug, to prove that they notice the loss of an earlier checkpoint's packs.
+                if !(is_shared && planted(Bug::CollectSharedPacks)) {
                     objects.remove(&pack.id);
                 }
             }
@@ -192,7 +213,13 @@ impl Store {
     }
 
     /// Removes the uploads that a lost manifest may refer to from `garbage`. The next run marks them again.
-    async fn spare(&self, cluster: Uuid, lost: &[LostManifest], garbage: &mut Objects) -> Result<(), Error> {
+    async fn keep_possibly_referenced(
+        &self,
+        cluster: Uuid,
+        lost: &[LostManifest],
+        garbage: &mut Objects,
+    ) -> Result<(), Error> {
+        // All objects of one upload have the same label, which has its date.
         let with_horizon = |object: &ObjectId| {
             let horizons = lost.iter().filter(|lost| lost.id.may_refer_to(*object)).map(|lost| lost.horizon);
             Some((object.label(), horizons.max()?))
@@ -202,13 +229,14 @@ impl Store {
             let label = self.read_label(&id.name(cluster)).await?;
             Ok::<_, Error>(label.is_none_or(|label| label.time <= horizon).then_some(id))
         };
-        let spared: BTreeSet<_> =
+        let checked: Vec<_> =
             stream::iter(suspects).map(check).buffer_unordered(CONCURRENT_LABELS).try_collect().await?;
-        garbage.retain(|object, _| !spared.contains(&Some(object.label())));
+        let kept_labels: BTreeSet<_> = checked.into_iter().flatten().collect();
+        garbage.retain(|object, _| !kept_labels.contains(&object.label()));
         Ok(())
     }
 
-    /// Takes the objects of a list out of `unreferenced`, and strikes all others from the list. If the list has
+    /// Takes the objects of a list out of `unreferenced`, and removes all others from the list. If the list has
     /// expired, deletes it with its objects, and returns those.
     async fn sweep(
         &self,
@@ -233,7 +261,7 @@ impl Store {
             marked.iter().filter_map(|object| unreferenced.remove_entry(object)).collect();
         if expired {
             mark(Mark::GarbageDeleted);
-            self.spare(cluster, lost, &mut garbage).await?;
+            self.keep_possibly_referenced(cluster, lost, &mut garbage).await?;
             // Manifests go first, so that a checkpoint does not appear to exist without its packs.
             let (manifests, packs): (Vec<ObjectId>, _) = garbage.keys().partition(|id| id.pack.is_none());
             for objects in [manifests, packs] {
@@ -251,15 +279,16 @@ impl Store {
 
     async fn read_list(&self, name: String) -> Result<Vec<ObjectId>, Error> {
         let bytes = self.backend.get(&name, envelope::MAX_BYTES).await?;
-        blocking(move || garbage::decode(&bytes).map_err(|reason| Error::damaged(&name, reason))).await
+        blocking_or_shutdown(move || garbage::decode(&bytes).map_err(|reason| Error::damaged(&name, reason)))
+            .await
     }
 
     async fn write_list(&self, cluster: Uuid, date: u64, objects: Vec<ObjectId>) -> Result<(), Error> {
-        let bytes = blocking(move || garbage::encode(&objects)).await?;
+        let bytes = blocking_or_shutdown(move || garbage::encode(&objects)).await?;
         self.backend.put(&ListId::new(date).name(cluster), bytes).await
     }
 }
 
 fn unix_millis(time: SystemTime) -> u64 {
-    time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_millis() as u64
+    unix_time::since_epoch(time).as_millis() as u64
 }

@@ -13,7 +13,7 @@ use tracing::warn;
 
 use crate::backend::buffers::Buffer;
 use crate::checkpoint::{Checkpoint, CheckpointRef};
-use crate::error::{Error, blocking};
+use crate::error::{Error, blocking_or_shutdown};
 use crate::formats::manifest::{Block, Geometry, Manifest};
 use crate::image::Image;
 use crate::progress::Progress;
@@ -63,14 +63,15 @@ impl Store {
         let described = summary(checkpoint.clone(), &manifest, 0);
         progress.start(described.data_bytes);
         let path = destination.to_owned();
-        let image = Arc::new(blocking(move || Image::create_unnamed(&path, described.size)).await?);
+        let image =
+            Arc::new(blocking_or_shutdown(move || Image::create_unnamed(&path, described.size)).await?);
         for base in bases {
             manifest.blocks = reuse(base, &manifest, &image, progress).await?;
         }
         self.fetch(checkpoint, manifest, Some(&image), progress).await?;
         // The sync can take long. It is a separate step, so that a download cancelled meanwhile publishes nothing.
-        let image = blocking(move || image.sync().map(|()| image)).await?;
-        blocking(move || image.publish()).await?;
+        let image = blocking_or_shutdown(move || image.sync().map(|()| image)).await?;
+        blocking_or_shutdown(move || image.publish()).await?;
         Ok(described)
     }
 
@@ -90,7 +91,7 @@ impl Store {
         image: Option<&Arc<Image>>,
         progress: &Progress,
     ) -> Result<(), Error> {
-        let (cluster, _) = locate(checkpoint)?;
+        let cluster = locate(checkpoint)?.cluster;
         blocks.sort_by_key(|block| (block.pack, block.offset));
         let runs: Vec<_> = blocks
             .chunk_by(|a, b| a.pack == b.pack && a.offset + a.length == b.offset)
@@ -106,8 +107,10 @@ impl Store {
                 let start = u64::from(run[0].offset);
                 let length: u64 = run.iter().map(|block| u64::from(block.length)).sum();
                 let frames = self.fetch_range(&name, start..start + length).await?;
-                blocking(move || unpack(&name, &frames.bytes, &run, geometry, image.as_deref(), &progress))
-                    .await
+                blocking_or_shutdown(move || {
+                    unpack(&name, &frames.bytes, &run, geometry, image.as_deref(), &progress)
+                })
+                .await
             }
         };
         stream::iter(runs).map(fetch_run).buffer_unordered(CONCURRENT_READS).try_collect().await
@@ -145,8 +148,8 @@ pub(crate) fn unpack(
 ) -> Result<(), Error> {
     let mut buffer = vec![0; geometry.block_size as usize];
     for block in blocks {
-        let frame;
-        (frame, frames) = frames.split_at(block.length as usize);
+        let (frame, rest) = frames.split_at(block.length as usize);
+        frames = rest;
         let data = &mut buffer[..geometry.length(block.index) as usize];
         let complete = zstd::bulk::decompress_to_buffer(frame, data).is_ok_and(|length| length == data.len());
         if !complete || blake3::hash(data) != block.hash {
@@ -171,7 +174,7 @@ async fn reuse(
     progress: &Progress,
 ) -> Result<Vec<Block>, Error> {
     let path = base.to_owned();
-    let base = match blocking(move || Image::open(&path)).await {
+    let base = match blocking_or_shutdown(move || Image::open(&path)).await {
         Ok(base) => Arc::new(base),
         Err(error) => {
             warn!(%error, "cannot open the base image; downloading all blocks");
@@ -185,7 +188,7 @@ async fn reuse(
         let base = base.clone();
         let image = image.clone();
         let progress = progress.clone();
-        missing = blocking(move || {
+        missing = blocking_or_shutdown(move || {
             let mut buffer = vec![0; geometry.block_size as usize];
             for block in blocks {
                 let range = geometry.range(block.index);
@@ -194,6 +197,7 @@ async fn reuse(
                         image.share(&base, range.start, data)?;
                         progress.advance(data.len() as u64);
                     }
+                    // A base that is short or unreadable is no error, because the store has the block.
                     _ => missing.push(block),
                 }
             }

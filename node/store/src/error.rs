@@ -84,8 +84,8 @@ pub(crate) fn cause(error: &object_store::Error) -> String {
     }
 }
 
-/// Runs disk I/O or CPU-bound work outside the async threads.
-pub(crate) async fn blocking<T: Send + 'static>(
+/// Runs disk I/O or CPU-bound work outside the async threads. Fails with [`Error::Shutdown`] if the runtime stops.
+pub(crate) async fn blocking_or_shutdown<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, Error> + Send + 'static,
 ) -> Result<T, Error> {
     try_blocking(work).await.unwrap_or_else(|error| match error.try_into_panic() {

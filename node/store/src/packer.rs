@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use crate::backend::buffers::{Buffer, Pool};
-use crate::error::{Error, blocking};
+use crate::error::{Error, blocking_or_shutdown};
 use crate::formats::manifest::{Block, Geometry, Manifest};
 use crate::image::Image;
 use crate::progress::Progress;
@@ -43,7 +43,7 @@ impl Packer {
             return Ok(None);
         }
         let pack = self.buffers.take().await?;
-        blocking(move || Ok(Some((self.step(pack)?, self)))).await
+        blocking_or_shutdown(move || Ok(Some((self.step(pack)?, self)))).await
     }
 
     fn step(&mut self, pack: Buffer) -> Result<Step, Error> {

@@ -23,6 +23,7 @@ const MIN_OBJECT_BYTES: u64 = 4 << 10;
 #[derive(Default)]
 pub(crate) struct Budget {
     expires: Option<Instant>,
+    /// Bytes by agent, and by the owner and sequence number of the upload.
     stored: HashMap<(String, Uuid, u64), u64>,
 }
 
@@ -33,7 +34,8 @@ impl Budget {
             *self = Self { expires: Some(now + PERIOD), stored: HashMap::new() };
         }
         let limit = size.saturating_mul(ATTEMPTS).saturating_add(EXTRA_BYTES);
-        if *self.count(agent, upload) < limit {
+        let stored = *self.counter_mut(agent, upload);
+        if stored < limit {
             return Ok(());
         }
         Err(Error::Denied(format!(
@@ -43,10 +45,10 @@ impl Budget {
 
     /// Counts an object that was stored.
     pub fn charge(&mut self, agent: &str, upload: Target, bytes: u64) {
-        *self.count(agent, upload) += bytes.max(MIN_OBJECT_BYTES);
+        *self.counter_mut(agent, upload) += bytes.max(MIN_OBJECT_BYTES);
     }
 
-    fn count(&mut self, agent: &str, upload: Target) -> &mut u64 {
+    fn counter_mut(&mut self, agent: &str, upload: Target) -> &mut u64 {
         self.stored.entry((agent.to_owned(), upload.owner, upload.sequence)).or_default()
     }
 }

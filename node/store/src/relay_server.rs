@@ -16,11 +16,11 @@ use uuid::Uuid;
 
 use crate::backend::buffers::Pool;
 use crate::checkpoint::{CheckpointRef, Target};
-use crate::error::{Error, blocking};
+use crate::error::{Error, blocking_or_shutdown};
 use crate::formats::envelope;
 use crate::formats::label::{self, Label};
 use crate::formats::manifest::{Geometry, Manifest, Pack};
-use crate::formats::names::ObjectId;
+use crate::formats::names::{ObjectId, ObjectName};
 use crate::relay::MAX_NAMES;
 use crate::relay_budget::Budget;
 use crate::store::{Store, locate};
@@ -84,7 +84,7 @@ impl RelayServer {
         self.packs.lock().remove(checkpoint);
         let packs = self.packs_of(store, checkpoint).await?.to_vec();
         let manifest = Manifest { packs, ..Manifest::blank(Geometry::new(0)?) };
-        Verifier::new(store).check_manifest(locate(checkpoint)?.0, &manifest).await
+        Verifier::new(store).check_manifest(locate(checkpoint)?.cluster, &manifest).await
     }
 
     /// The sizes of those objects that exist.
@@ -99,7 +99,7 @@ impl RelayServer {
         }
         let mut by_cluster = BTreeMap::<Uuid, Vec<ObjectId>>::new();
         for name in names {
-            let (cluster, id) = parse(name)?;
+            let ObjectName { cluster, id } = parse(name)?;
             if !rights.may_write(upload_of(cluster, id)) {
                 self.require_readable(store, rights, name).await?;
             }
@@ -109,7 +109,9 @@ impl RelayServer {
         for (cluster, ids) in by_cluster {
             // A listing also finds objects that were not asked for.
             let found = store.sizes(cluster, ids.clone()).await?;
-            sizes.extend(ids.iter().filter_map(|id| Some((id.name(cluster), *found.get(&(cluster, *id))?))));
+            sizes.extend(
+                ids.iter().filter_map(|id| Some((id.name(cluster), *found.get(&id.in_cluster(cluster))?))),
+            );
         }
         Ok(sizes)
     }
@@ -159,7 +161,7 @@ impl RelayServer {
         name: &str,
         data: Bytes,
     ) -> Result<(), Error> {
-        let (cluster, id) = parse(name)?;
+        let ObjectName { cluster, id } = parse(name)?;
         let upload = upload_of(cluster, id);
         if !rights.may_write(upload) {
             return Err(Error::Denied(format!("{name} is not in an open upload of this agent")));
@@ -177,6 +179,7 @@ impl RelayServer {
             self.budget.lock().charge(rights.agent(), upload, data.len() as u64);
             return Ok(());
         }
+        // The object exists. A repeated request succeeds, and is not charged again.
         let in_progress = || store.backend.unavailable(format!("another request is writing {name}"));
         let size = store.backend.size(name).await?.ok_or_else(in_progress)?;
         if size == data.len() as u64 && store.backend.get_range(name, 0..size).await?.bytes[..] == data[..] {
@@ -186,9 +189,9 @@ impl RelayServer {
     }
 
     async fn require_readable(&self, store: &Store, rights: &dyn Rights, name: &str) -> Result<(), Error> {
-        let (cluster, id) = parse(name)?;
+        let ObjectName { cluster, id } = parse(name)?;
         if let Some(checkpoint) = rights.readable()
-            && locate(checkpoint)?.0 == cluster
+            && locate(checkpoint)?.cluster == cluster
             && (checkpoint.name == name || contains(&self.packs_of(store, checkpoint).await?, id))
         {
             return Ok(());
@@ -206,7 +209,7 @@ impl RelayServer {
         data: Bytes,
     ) -> Result<(), Error> {
         let permit = self.decoders.clone().acquire_owned().await.map_err(|_| Error::Shutdown)?;
-        let mut shared = blocking(move || {
+        let mut shared = blocking_or_shutdown(move || {
             let _permit = permit;
             let invalid = |reason| Error::Invalid(format!("the manifest is invalid: {reason}"));
             Ok(Manifest::decode(&data).map_err(invalid)?.packs)
@@ -215,7 +218,7 @@ impl RelayServer {
         shared.retain(|pack| upload_of(cluster, pack.id) != upload_of(cluster, id));
         // An upload that shares nothing must succeed with a damaged parent.
         let inherited: Arc<[Pack]> = match parent {
-            Some(parent) if !shared.is_empty() && locate(&parent)?.0 == cluster => {
+            Some(parent) if !shared.is_empty() && locate(&parent)?.cluster == cluster => {
                 self.packs_of(store, &parent).await?
             }
             _ => Arc::default(),
@@ -236,7 +239,7 @@ impl RelayServer {
         }
         let _permit = self.decoders.acquire().await.map_err(|_| Error::Shutdown)?;
         let mut packs = store.read_manifest(checkpoint).await?.packs;
-        let packs = blocking(move || {
+        let packs = blocking_or_shutdown(move || {
             packs.sort_unstable_by_key(|pack| pack.id);
             Ok(Arc::<[Pack]>::from(packs))
         })
@@ -260,6 +263,6 @@ fn upload_of(cluster: Uuid, id: ObjectId) -> Target {
     Target { cluster, owner: id.owner, sequence: id.sequence }
 }
 
-fn parse(name: &str) -> Result<(Uuid, ObjectId), Error> {
-    ObjectId::parse(name).ok_or_else(|| Error::Denied("only the objects of volumes are relayed".to_owned()))
+fn parse(name: &str) -> Result<ObjectName, Error> {
+    ObjectName::parse(name).ok_or_else(|| Error::Denied("only the objects of volumes are relayed".to_owned()))
 }

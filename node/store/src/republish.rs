@@ -18,7 +18,7 @@ impl Store {
         size: u64,
     ) -> Result<Checkpoint, Error> {
         let (source, mut manifest) = match parent {
-            Some(parent) => (locate(parent)?.0, self.read_manifest(parent).await?),
+            Some(parent) => (locate(parent)?.cluster, self.read_manifest(parent).await?),
             None => (target.cluster, Manifest::blank(Geometry::new(size)?)),
         };
         let id = ObjectId::new_manifest(target, manifest.packs.iter().map(|pack| pack.id));

@@ -8,11 +8,11 @@ use tracing::warn;
 use uuid::Uuid;
 
 use crate::checkpoint::{Checkpoint, CheckpointRef, Target};
-use crate::error::{Error, blocking};
+use crate::error::{Error, blocking_or_shutdown};
 use crate::formats::envelope;
 use crate::formats::label::{self, Label};
 use crate::formats::manifest::Manifest;
-use crate::formats::names::{ObjectId, volumes_prefix};
+use crate::formats::names::{ObjectId, ObjectName, volumes_prefix};
 use crate::store::{Store, summary};
 use crate::verify::Verifier;
 
@@ -47,8 +47,8 @@ impl Store {
     ) -> Result<Vec<Found>, Error> {
         let mut by_owner = BTreeMap::<Uuid, BTreeMap<ObjectId, i64>>::new();
         let add = |object: ObjectMeta| {
-            if let Some((_, id)) =
-                ObjectId::parse(object.location.as_ref()).filter(|(_, id)| id.pack.is_none())
+            if let Some(ObjectName { id, .. }) = ObjectName::parse(object.location.as_ref())
+                && id.pack.is_none()
             {
                 let written = object.last_modified.timestamp_nanos_opt().unwrap_or(i64::MAX);
                 by_owner.entry(id.owner).or_default().insert(id, written);
@@ -120,7 +120,7 @@ impl Store {
     ) -> Result<Checkpoint, Error> {
         let name = id.name(cluster);
         let bytes = self.backend.get(&name, envelope::MAX_BYTES).await?;
-        let (manifest, reference) = blocking(move || {
+        let (manifest, reference) = blocking_or_shutdown(move || {
             let manifest = Manifest::decode(&bytes).map_err(|reason| Error::damaged(&name, reason))?;
             Ok((manifest, CheckpointRef { name, digest: blake3::hash(&bytes).to_hex().to_string() }))
         })

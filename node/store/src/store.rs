@@ -10,10 +10,10 @@ use uuid::Uuid;
 use crate::backend::buffers::{BLOB_PART_BYTES, Pool};
 use crate::backend::{Backend, Route, connect, directory, probe_name};
 use crate::checkpoint::{Checkpoint, CheckpointRef};
-use crate::error::{Error, blocking};
+use crate::error::{Error, blocking_or_shutdown};
 use crate::formats::envelope;
 use crate::formats::manifest::Manifest;
-use crate::formats::names::{ObjectId, volumes_prefix};
+use crate::formats::names::{ObjectName, volumes_prefix};
 use crate::relay::{Checked, Relay, Scope};
 use crate::store_url::StoreUrl;
 
@@ -26,6 +26,12 @@ use crate::store_url::StoreUrl;
 pub struct Store {
     pub(crate) backend: Backend,
     pub(crate) blob_buffers: Pool,
+}
+
+/// A verified manifest, and its stored bytes.
+pub(crate) struct StoredManifest {
+    pub manifest: Manifest,
+    pub encoded: Bytes,
 }
 
 impl fmt::Debug for Store {
@@ -56,7 +62,7 @@ impl Store {
 
     async fn connect(url: &StoreUrl, environment: Vec<(String, String)>) -> Result<Self, Error> {
         let url = Arc::new(url.clone());
-        blocking(move || match connect::client(&url.location, &environment) {
+        blocking_or_shutdown(move || match connect::client(&url.location, &environment) {
             Ok(client) => Ok(Self::new(url, Route::Direct(client))),
             Err(error) => Err(Error::Invalid(format!("cannot open the volume store {url}: {error}"))),
         })
@@ -153,22 +159,22 @@ impl Store {
     }
 
     pub(crate) async fn read_manifest(&self, checkpoint: &CheckpointRef) -> Result<Manifest, Error> {
-        Ok(self.read_encoded_manifest(checkpoint).await?.0)
+        Ok(self.read_encoded_manifest(checkpoint).await?.manifest)
     }
 
-    /// The verified manifest, and its stored bytes.
     pub(crate) async fn read_encoded_manifest(
         &self,
         checkpoint: &CheckpointRef,
-    ) -> Result<(Manifest, Bytes), Error> {
+    ) -> Result<StoredManifest, Error> {
         locate(checkpoint)?;
         let bytes = self.backend.get(&checkpoint.name, envelope::MAX_BYTES).await?;
         let CheckpointRef { name, digest } = checkpoint.clone();
-        blocking(move || {
+        blocking_or_shutdown(move || {
             if !blake3::hash(&bytes).to_hex().eq_ignore_ascii_case(&digest) {
                 return Err(Error::damaged(&name, "its digest differs from the recorded one"));
             }
-            Ok((Manifest::decode(&bytes).map_err(|reason| Error::damaged(&name, reason))?, bytes))
+            let manifest = Manifest::decode(&bytes).map_err(|reason| Error::damaged(&name, reason))?;
+            Ok(StoredManifest { manifest, encoded: bytes })
         })
         .await
     }
@@ -180,7 +186,7 @@ impl Store {
         mut manifest: Manifest,
         pack_bytes: u64,
     ) -> Result<Checkpoint, Error> {
-        let (bytes, checkpoint) = blocking(move || {
+        let (bytes, checkpoint) = blocking_or_shutdown(move || {
             manifest.drop_unused_packs();
             let bytes = manifest.encode()?;
             let reference = CheckpointRef { name, digest: blake3::hash(&bytes).to_hex().to_string() };
@@ -194,9 +200,9 @@ impl Store {
 }
 
 /// The cluster that wrote a checkpoint, and the id of its manifest.
-pub(crate) fn locate(checkpoint: &CheckpointRef) -> Result<(Uuid, ObjectId), Error> {
-    ObjectId::parse(&checkpoint.name)
-        .filter(|(_, id)| id.pack.is_none())
+pub(crate) fn locate(checkpoint: &CheckpointRef) -> Result<ObjectName, Error> {
+    ObjectName::parse(&checkpoint.name)
+        .filter(|name| name.id.pack.is_none())
         .ok_or_else(|| Error::Invalid(format!("{:?} is not the name of a checkpoint", checkpoint.name)))
 }
 

@@ -11,7 +11,7 @@ use sandkeeper_failpoints::{Bug, Mark, mark, planted};
 use tracing::warn;
 
 use crate::checkpoint::{Checkpoint, CheckpointRef, Target};
-use crate::error::{Error, blocking};
+use crate::error::{Error, blocking_or_shutdown};
 use crate::formats::label::Label;
 use crate::formats::manifest::{Block, Geometry, Manifest, Pack};
 use crate::formats::names::ObjectId;
@@ -143,7 +143,7 @@ impl Store {
             upload.sent = Sent { store: Some(self.url().clone()), ..Sent::default() };
         }
         let path = upload.image.clone();
-        let (image, geometry, allocation) = blocking(move || {
+        let (image, geometry, allocation) = blocking_or_shutdown(move || {
             let image = Image::open(&path)?;
             let geometry = Geometry::new(image.size)?;
             let allocation = image.allocation(geometry)?;
@@ -209,8 +209,10 @@ impl Store {
         progress: &Progress,
     ) -> Result<Option<Manifest>, Error> {
         upload.parent_damage = None;
-        let (Some(parent), cluster) = (&upload.parent, upload.target.cluster) else { return Ok(None) };
-        if locate(parent)?.0 != cluster {
+        let Some(parent) = &upload.parent else { return Ok(None) };
+        let cluster = upload.target.cluster;
+        // Another cluster may delete its packs, so they are never shared.
+        if locate(parent)?.cluster != cluster {
             return Ok(None);
         }
         let (usable, damage) = match self.read_manifest(parent).await {
@@ -265,6 +267,7 @@ impl Store {
         let mut all_unchanged = Vec::new();
         while let Some((stored, unchanged)) = steps.try_next().await? {
             all_unchanged.extend(unchanged);
+            // Each pack is recorded as soon as it is stored, so that a later attempt resumes after it.
             let Some((pack, blocks)) = stored else { continue };
             for block in blocks {
                 progress.advance(geometry.length(block.index));

@@ -9,9 +9,9 @@ use crate::backend::Route;
 use crate::backend::buffers::Buffer;
 use crate::checkpoint::CheckpointRef;
 use crate::download::unpack;
-use crate::error::{Error, blocking};
+use crate::error::{Error, blocking_or_shutdown};
 use crate::formats::manifest::{Block, Geometry, Manifest, Pack};
-use crate::formats::names::{ObjectId, volumes_prefix};
+use crate::formats::names::{ObjectId, ObjectName, volumes_prefix};
 use crate::progress::Progress;
 use crate::relay::MAX_NAMES;
 use crate::store::{Store, locate};
@@ -25,9 +25,6 @@ const LIST_FROM: usize = 4;
 /// A verifier forgets which blocks it has read once they are in more packs than this. That bounds it to about 50 MiB.
 const MAX_READ_PACKS: usize = 200_000;
 
-/// A pack and the cluster that stores it.
-type Key = (Uuid, ObjectId);
-
 /// Checks checkpoints. It remembers what it has found, so an object that several of them share is examined once.
 ///
 /// It holds about 150 bytes for each object that it has seen, and one manifest.
@@ -35,11 +32,12 @@ pub struct Verifier {
     store: Store,
     reads: Box<dyn Fn(u64) -> bool + Send + Sync>,
     progress: Progress,
-    sizes: BTreeMap<Key, u64>,
+    sizes: BTreeMap<ObjectName, u64>,
     /// The offsets of the blocks that were read and are intact.
-    read: BTreeMap<Key, BTreeSet<u32>>,
+    read: BTreeMap<ObjectName, BTreeSet<u32>>,
     /// What is wrong with each pack that was read and found corrupt.
-    corrupt: BTreeMap<Key, String>,
+    corrupt: BTreeMap<ObjectName, String>,
+    /// The names of the checkpoints that have passed.
     whole: HashSet<String>,
 }
 
@@ -65,7 +63,7 @@ impl Verifier {
 
     /// Lists all objects of a cluster. That is cheaper than looking up those of many checkpoints.
     pub async fn list(&mut self, cluster: Uuid) -> Result<(), Error> {
-        let add = |name: &str, size| self.sizes.extend(ObjectId::parse(name).map(|key| (key, size)));
+        let add = |name: &str, size| self.sizes.extend(ObjectName::parse(name).map(|key| (key, size)));
         self.store.backend.list(&volumes_prefix(cluster), add).await
     }
 
@@ -74,7 +72,7 @@ impl Verifier {
         if !self.whole.contains(&checkpoint.name) {
             self.store = self.store.clone().scoped(Some(checkpoint));
             let manifest = self.store.read_manifest(checkpoint).await?;
-            self.check_manifest(locate(checkpoint)?.0, &manifest).await?;
+            self.check_manifest(locate(checkpoint)?.cluster, &manifest).await?;
             self.whole.insert(checkpoint.name.clone());
         }
         Ok(())
@@ -93,11 +91,11 @@ impl Verifier {
         self.look_up(cluster, &manifest.packs).await?;
         self.read_packs(cluster, manifest).await?;
         let packs = (0..).zip(&manifest.packs);
-        Ok(packs.filter_map(|(number, pack)| Some((number, self.fault(cluster, pack)?))).collect())
+        Ok(packs.filter_map(|(number, pack)| Some((number, self.damage(cluster, pack)?))).collect())
     }
 
-    fn fault(&self, cluster: Uuid, pack: &Pack) -> Option<Error> {
-        let key = (cluster, pack.id);
+    fn damage(&self, cluster: Uuid, pack: &Pack) -> Option<Error> {
+        let key = pack.id.in_cluster(cluster);
         let length = u64::from(pack.length);
         let reason = match self.sizes.get(&key) {
             None => return Some(Error::Missing { object: pack.id.name(cluster) }),
@@ -109,7 +107,8 @@ impl Verifier {
 
     /// Asks for the sizes that are not known. A pack that an earlier listing lacks may have been written since.
     async fn look_up(&mut self, cluster: Uuid, packs: &[Pack]) -> Result<(), Error> {
-        let unknown = packs.iter().map(|pack| pack.id).filter(|id| !self.sizes.contains_key(&(cluster, *id)));
+        let unknown =
+            packs.iter().map(|pack| pack.id).filter(|id| !self.sizes.contains_key(&id.in_cluster(cluster)));
         let unknown: Vec<_> = unknown.collect();
         let found = self.store.sizes(cluster, unknown).await?;
         self.sizes.extend(found);
@@ -119,16 +118,18 @@ impl Verifier {
     async fn read_packs(&mut self, cluster: Uuid, manifest: &Manifest) -> Result<(), Error> {
         let is_wanted = |pack: &Pack| {
             pack.id.pack.is_some_and(|number| (self.reads)(number.get()))
-                && self.fault(cluster, pack).is_none()
+                && self.damage(cluster, pack).is_none()
         };
         if !manifest.packs.iter().any(is_wanted) {
             return Ok(());
         }
         let mut unread = Vec::new();
         for (pack, mut blocks) in manifest.packs.iter().zip(manifest.blocks_by_pack()) {
-            let read = self.read.get(&(cluster, pack.id));
+            let read = self.read.get(&pack.id.in_cluster(cluster));
             blocks.retain(|block| read.is_none_or(|read| !read.contains(&block.offset)));
-            unread.extend((is_wanted(pack) && !blocks.is_empty()).then_some((*pack, blocks)));
+            if is_wanted(pack) && !blocks.is_empty() {
+                unread.push((*pack, blocks));
+            }
         }
         if self.read.len() > MAX_READ_PACKS {
             self.read.clear();
@@ -139,14 +140,19 @@ impl Verifier {
         let read = |(pack, blocks): (Pack, Vec<Block>)| async move {
             let offsets: Vec<_> = blocks.iter().map(|block| block.offset).collect();
             let result = store.read_pack(cluster, pack, blocks, geometry, progress).await;
-            ((cluster, pack.id), result.map(|_| offsets))
+            (pack.id.in_cluster(cluster), result.map(|_| offsets))
         };
+        // Damage is only recorded here, so that the caller learns of every bad pack.
         let mut results = stream::iter(unread).map(read).buffer_unordered(CONCURRENT_READS);
         while let Some((key, result)) = results.next().await {
             match result {
                 Ok(offsets) => self.read.entry(key).or_default().extend(offsets),
-                Err(Error::Missing { .. }) => drop(self.sizes.remove(&key)),
-                Err(Error::Damaged { reason, .. }) => drop(self.corrupt.insert(key, reason)),
+                Err(Error::Missing { .. }) => {
+                    self.sizes.remove(&key);
+                }
+                Err(Error::Damaged { reason, .. }) => {
+                    self.corrupt.insert(key, reason);
+                }
                 Err(error) => return Err(error),
             }
         }
@@ -161,7 +167,7 @@ impl Store {
         let mut verifier = Verifier::new(self);
         let mut listed = BTreeSet::new();
         for checkpoint in checkpoints {
-            let (cluster, _) = locate(&checkpoint)?;
+            let cluster = locate(&checkpoint)?.cluster;
             if listed.insert(cluster) {
                 verifier.list(cluster).await?;
             }
@@ -173,7 +179,7 @@ impl Store {
     /// Fails unless `new` is complete and has the data of `old`. The data is not compared if `old` has no manifest.
     pub async fn require_replacement(&self, old: &CheckpointRef, new: &CheckpointRef) -> Result<(), Error> {
         let mut replacement = self.read_manifest(new).await?;
-        Verifier::new(self).check_manifest(locate(new)?.0, &replacement).await?;
+        Verifier::new(self).check_manifest(locate(new)?.cluster, &replacement).await?;
         let original = match self.read_manifest(old).await {
             Err(error) if error.is_damage() => return Ok(()),
             read => read?,
@@ -190,7 +196,7 @@ impl Store {
                     != Some(place(&replacement.packs, block))
             });
             let mut verifier = Verifier::new(self).reading(|_| true, &Progress::default());
-            return verifier.check_manifest(locate(new)?.0, &replacement).await;
+            return verifier.check_manifest(locate(new)?.cluster, &replacement).await;
         }
         Err(Error::Invalid(format!("{} does not have the data of {}", new.name, old.name)))
     }
@@ -200,7 +206,7 @@ impl Store {
         &self,
         cluster: Uuid,
         mut ids: Vec<ObjectId>,
-    ) -> Result<BTreeMap<Key, u64>, Error> {
+    ) -> Result<BTreeMap<ObjectName, u64>, Error> {
         ids.sort_unstable();
         if let Route::Relayed(relay, scope) = &self.backend.route {
             let mut sizes = BTreeMap::new();
@@ -208,21 +214,24 @@ impl Store {
                 let names: Vec<_> = batch.iter().map(|id| id.name(cluster)).collect();
                 let found = relay.sizes(scope, names).await?;
                 sizes.extend(
-                    found.into_iter().filter_map(|(name, size)| Some((ObjectId::parse(&name)?, size))),
+                    found.into_iter().filter_map(|(name, size)| Some((ObjectName::parse(&name)?, size))),
                 );
             }
             return Ok(sizes);
         }
+        // Objects with the same label are in the same directory.
         let groups: Vec<_> = ids.chunk_by(|a, b| a.label() == b.label()).map(<[_]>::to_vec).collect();
         let backend = &self.backend;
         let look_up = |group: Vec<ObjectId>| async move {
             let mut sizes = Vec::new();
             if group.len() >= LIST_FROM {
-                let add = |name: &str, size| sizes.extend(ObjectId::parse(name).map(|key| (key, size)));
+                let add = |name: &str, size| sizes.extend(ObjectName::parse(name).map(|key| (key, size)));
                 backend.list(&group[0].directory(cluster), add).await?;
             } else {
                 for id in group {
-                    sizes.extend(backend.size(&id.name(cluster)).await?.map(|size| ((cluster, id), size)));
+                    sizes.extend(
+                        backend.size(&id.name(cluster)).await?.map(|size| (id.in_cluster(cluster), size)),
+                    );
                 }
             }
             Ok::<_, Error>(sizes)
@@ -245,7 +254,7 @@ impl Store {
         let buffer = self.backend.get_range(&name, 0..pack.length.into()).await?;
         progress.extend(pack.length.into());
         progress.advance(pack.length.into());
-        blocking(move || {
+        blocking_or_shutdown(move || {
             for run in blocks.chunk_by(|a, b| a.offset + a.length == b.offset) {
                 let frames = &buffer.bytes[run[0].offset as usize..];
                 unpack(&name, frames, run, geometry, None, &Progress::default())?;

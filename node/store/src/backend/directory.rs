@@ -33,11 +33,18 @@ pub(crate) fn require_marker(root: &Path) -> io::Result<()> {
     )))
 }
 
-/// Lists the temporary files below `root/prefix`, each with the name of the object that it was to become.
+/// A file that an unfinished write has left.
+pub(crate) struct TemporaryFile {
+    pub path: PathBuf,
+    /// The name of the object that it was to become.
+    pub object: String,
+}
+
+/// Lists the temporary files below `root/prefix`.
 ///
 /// `object_store` writes an object as `NAME#NUMBER` and then renames it. A process that is killed leaves that file
 /// behind, and listings hide it.
-pub(crate) fn temporary_files(root: &Path, prefix: &str) -> io::Result<Vec<(PathBuf, String)>> {
+pub(crate) fn temporary_files(root: &Path, prefix: &str) -> io::Result<Vec<TemporaryFile>> {
     let mut found = Vec::new();
     let mut pending = vec![prefix.to_owned()];
     while let Some(directory) = pending.pop() {
@@ -53,7 +60,7 @@ pub(crate) fn temporary_files(root: &Path, prefix: &str) -> io::Result<Vec<(Path
             } else if let Some((object, number)) = name.rsplit_once('#')
                 && number.parse::<u32>().is_ok()
             {
-                found.push((entry.path(), format!("{directory}/{object}")));
+                found.push(TemporaryFile { path: entry.path(), object: format!("{directory}/{object}") });
             }
         }
     }

@@ -23,7 +23,7 @@ use tokio::time::timeout;
 use uuid::Uuid;
 
 use self::buffers::{Buffer, Pool};
-use crate::error::{Error, blocking, cause};
+use crate::error::{Error, blocking_or_shutdown, cause};
 use crate::relay::{Relay, Scope};
 use crate::store_url::StoreUrl;
 
@@ -343,8 +343,9 @@ impl Backend {
         work: impl FnOnce(&std::path::Path) -> io::Result<T> + Send + 'static,
     ) -> Result<T, Error> {
         let Some(root) = self.url.as_directory().map(ToOwned::to_owned) else { return Ok(T::default()) };
-        let result =
-            self.within_deadline(files * BYTES_PER_FILE, blocking(move || Ok(work(&root)))).await??;
+        let result = self
+            .within_deadline(files * BYTES_PER_FILE, blocking_or_shutdown(move || Ok(work(&root))))
+            .await??;
         result.map_err(|error| self.unavailable(format!("cannot {action}: {error}")))
     }
 

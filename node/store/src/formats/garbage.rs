@@ -1,6 +1,6 @@
 //! The garbage list: objects that a collection found unreferenced. This is a stored format. The date is in the name.
 
-use super::envelope::Format;
+use super::envelope::{DecodeError, Format};
 use super::names::ObjectId;
 use crate::error::Error;
 
@@ -13,6 +13,6 @@ pub(crate) fn encode(objects: &[ObjectId]) -> Result<Vec<u8>, Error> {
     FORMAT.encode(&objects)
 }
 
-pub(crate) fn decode(bytes: &[u8]) -> Result<Vec<ObjectId>, String> {
+pub(crate) fn decode(bytes: &[u8]) -> Result<Vec<ObjectId>, DecodeError> {
     FORMAT.decode(bytes)
 }

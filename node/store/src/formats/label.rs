@@ -6,7 +6,7 @@
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use super::envelope::Format;
+use super::envelope::{DecodeError, Format};
 use crate::error::Error;
 
 const FORMAT: Format = Format { magic: *b"SKVOLLAB", version: 1 };
@@ -36,7 +36,7 @@ impl Label {
         FORMAT.encode(self)
     }
 
-    pub(crate) fn decode(bytes: &[u8]) -> Result<Self, String> {
+    pub(crate) fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
         FORMAT.decode(bytes)
     }
 }

@@ -4,7 +4,7 @@ use std::ops::Range;
 
 use serde::{Deserialize, Serialize};
 
-use super::envelope::Format;
+use super::envelope::{DecodeError, Format};
 use super::names::ObjectId;
 use crate::error::Error;
 
@@ -144,14 +144,14 @@ impl Manifest {
     }
 
     /// Decodes a manifest, and checks every bound that its readers rely on.
-    pub fn decode(bytes: &[u8]) -> Result<Self, String> {
+    pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
         let manifest: Self = FORMAT.decode(bytes)?;
         let Self { geometry, packs, blocks } = &manifest;
         if !(1..=MAX_BLOCK_BYTES).contains(&geometry.block_size) || geometry.block_count() > MAX_BLOCKS {
-            return Err("its image size or block size is out of range".to_owned());
+            return Err(DecodeError::new("its image size or block size is out of range"));
         }
         if packs.iter().any(|pack| pack.id.pack.is_none() || pack.length > MAX_PACK_BYTES) {
-            return Err("it lists an invalid pack".to_owned());
+            return Err(DecodeError::new("it lists an invalid pack"));
         }
         let in_bounds = |block: &Block| {
             let end = u64::from(block.offset) + u64::from(block.length);
@@ -160,7 +160,7 @@ impl Manifest {
                 && packs.get(block.pack as usize).is_some_and(|pack| end <= u64::from(pack.length))
         };
         if !blocks.iter().all(in_bounds) || !blocks.is_sorted_by(|a, b| a.index < b.index) {
-            return Err("it lists an invalid block".to_owned());
+            return Err(DecodeError::new("it lists an invalid block"));
         }
         Ok(manifest)
     }

@@ -78,8 +78,20 @@ impl ObjectId {
         }
     }
 
-    /// Returns the cluster and the object that `name` denotes.
-    pub fn parse(name: &str) -> Option<(Uuid, Self)> {
+    pub fn in_cluster(self, cluster: Uuid) -> ObjectName {
+        ObjectName { cluster, id: self }
+    }
+}
+
+/// The whole name of a manifest, label or pack.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct ObjectName {
+    pub cluster: Uuid,
+    pub id: ObjectId,
+}
+
+impl ObjectName {
+    pub fn parse(name: &str) -> Option<Self> {
         let ["clusters", cluster, "volumes", owner, upload, file] = name.split('/').collect::<Vec<_>>()[..]
         else {
             return None;
@@ -90,16 +102,16 @@ impl ObjectId {
             None => (file == "label").then_some(LABEL),
         };
         let cluster = cluster.parse().ok()?;
-        let id = Self { owner: owner.parse().ok()?, sequence, attempt, pack };
-        (id.name(cluster) == name).then_some((cluster, id))
+        let id = ObjectId { owner: owner.parse().ok()?, sequence, attempt, pack };
+        (id.name(cluster) == name).then_some(Self { cluster, id })
     }
 }
 
 impl CheckpointRef {
     /// Where the checkpoint was written. `None` if its name is not that of a manifest.
     pub fn target(&self) -> Option<Target> {
-        let (cluster, ObjectId { owner, sequence, pack, .. }) = ObjectId::parse(&self.name)?;
-        pack.is_none().then_some(Target { cluster, owner, sequence })
+        let ObjectName { cluster, id } = ObjectName::parse(&self.name)?;
+        id.pack.is_none().then_some(Target { cluster, owner: id.owner, sequence: id.sequence })
     }
 }
 

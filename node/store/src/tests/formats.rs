@@ -6,8 +6,8 @@ use uuid::Uuid;
 
 use crate::formats::label::Label;
 use crate::formats::manifest::{Block, Geometry, MAX_IMAGE_BYTES, Manifest, Pack};
-use crate::formats::names::{ListId, ObjectId};
-use crate::{envelope, garbage};
+use crate::formats::names::{ListId, ObjectId, ObjectName};
+use crate::formats::{envelope, garbage};
 
 const MANIFEST_V1: &[u8] = include_bytes!("golden/manifest-v1");
 const GARBAGE_V1: &[u8] = include_bytes!("golden/garbage-v1");
@@ -74,10 +74,10 @@ fn names_are_stable_and_parsed_strictly() {
     ] {
         let name = format!("{upload}/{file}");
         assert_eq!(id.name(CLUSTER), name);
-        assert_eq!(ObjectId::parse(&name), Some((CLUSTER, id)));
+        assert_eq!(ObjectName::parse(&name), Some(id.in_cluster(CLUSTER)));
     }
     for file in ["notes", "a.pack", "000000000000000A.pack", "0000000000000000.pack", "x/manifest"] {
-        assert_eq!(ObjectId::parse(&format!("{upload}/{file}")), None, "{file}");
+        assert_eq!(ObjectName::parse(&format!("{upload}/{file}")), None, "{file}");
     }
     let list = format!("clusters/{CLUSTER}/garbage/1700000000000-00000000000000ff");
     assert_eq!(ListId::parse(CLUSTER, &list).unwrap().date, 1_700_000_000_000);
@@ -92,14 +92,14 @@ fn every_truncation_and_changed_byte_is_detected() {
         changed[position] ^= 1;
         assert!(Manifest::decode(&changed).is_err());
     }
-    assert!(garbage::decode(MANIFEST_V1).unwrap_err().contains("magic"));
+    assert!(garbage::decode(MANIFEST_V1).unwrap_err().to_string().contains("magic"));
 }
 
 #[test]
 fn a_newer_version_asks_for_an_upgrade() {
     let mut newer = MANIFEST_V1.to_vec();
     newer[8] = 2;
-    let error = Manifest::decode(&newer).unwrap_err();
+    let error = Manifest::decode(&newer).unwrap_err().to_string();
     assert!(error.contains("version 2") && error.contains("upgrade"), "{error}");
 }
 
@@ -145,7 +145,7 @@ fn a_golden_name_marks_a_checkpoint_as_self_contained() {
     // Release 0.3.0 wrote this object.
     let name = "clusters/124d2c4a-6d1f-43c4-af68-d3554e18de9f/volumes/e717600a-ce58-4739-b15c-6af7df996dec/\
                 1-5e1fc0470e2c869f/manifest";
-    let (_, id) = ObjectId::parse(name).unwrap();
+    let id = ObjectName::parse(name).unwrap().id;
     let foreign = object(1, 7);
     assert!(!id.may_refer_to(foreign));
     assert!(id.may_refer_to(ObjectId { owner: id.owner, ..foreign }));

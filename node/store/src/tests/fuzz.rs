@@ -6,7 +6,7 @@ use uuid::Uuid;
 use crate::download::unpack;
 use crate::formats::garbage;
 use crate::formats::manifest::{Block, Geometry, Manifest};
-use crate::formats::names::{ListId, ObjectId};
+use crate::formats::names::{ListId, ObjectName};
 use crate::progress::Progress;
 
 #[test]
@@ -29,7 +29,7 @@ fn fuzz_manifests_and_garbage_lists() {
         let name = String::from_utf8_lossy(bytes);
         manifest.is_ok()
             | garbage::decode(&object).is_ok()
-            | ObjectId::parse(&name).is_some()
+            | ObjectName::parse(&name).is_some()
             | ListId::parse(cluster, &name).is_some()
     });
 }
