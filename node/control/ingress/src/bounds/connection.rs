@@ -46,6 +46,7 @@ impl Connection {
     /// Makes this the newest untrusted connection.
     pub(super) fn renew(&self) {
         let mut charge = self.untrusted.lock();
+        // A charge's age counts from when it last rose from zero.
         charge.set(0);
         charge.set(1);
     }

@@ -34,6 +34,13 @@ pub fn share_of_files(parts: usize, most: usize) -> usize {
 #[derive(Clone, Copy, Debug)]
 pub struct Reserve(RawFd);
 
+/// The sockets that a listener accepts.
+pub struct Incoming<S> {
+    pub admitted: S,
+    /// A few of the sockets that do not fit, so that their clients can get an error.
+    pub excess: ReceiverStream<io::Result<TcpStream>>,
+}
+
 impl Reserve {
     pub const API: Self = Self(256);
     pub const HTTP: Self = Self(224);
@@ -44,12 +51,11 @@ impl Reserve {
         sandkeeper_transport::incoming(listener).try_filter(move |socket| ready(self.admits(socket)))
     }
 
-    /// Like [`Self::incoming`]. The second stream has a few of the sockets that do not fit, so that their clients can
-    /// be told why.
+    /// Like [`Self::incoming`], but also yields a few of the sockets that do not fit.
     pub fn incoming_and_excess(
         self,
         listener: TcpListener,
-    ) -> (impl Stream<Item = io::Result<TcpStream>>, impl Stream<Item = io::Result<TcpStream>>) {
+    ) -> Incoming<impl Stream<Item = io::Result<TcpStream>>> {
         let (excess, receiver) = mpsc::channel(EXCESS_FILES as usize);
         let admitted = Self(self.0 - EXCESS_FILES).incoming(listener).try_filter_map(move |socket| {
             if self.admits(&socket) {
@@ -58,7 +64,7 @@ impl Reserve {
             let _ = excess.try_send(Ok(socket));
             ready(Ok(None))
         });
-        (admitted, ReceiverStream::new(receiver))
+        Incoming { admitted, excess: ReceiverStream::new(receiver) }
     }
 
     /// Whether a new connection may stay open. A new socket gets the lowest free number.

@@ -7,7 +7,7 @@ pub(super) const PREFIX_BYTES: usize = 5;
 
 /// Why a body cannot be split any further.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Invalid {
+pub(super) enum FramingError {
     /// A compression flag is neither 0 nor 1.
     Flag,
     /// A message exceeds this many bytes.
@@ -30,17 +30,17 @@ impl Messages {
     ///
     /// # Errors
     /// If a prefix is invalid or announces an oversized message. The messages before it stay available.
-    pub(super) fn push(&mut self, data: &[u8]) -> Result<(), Invalid> {
+    pub(super) fn push(&mut self, data: &[u8]) -> Result<(), FramingError> {
         self.buffer.extend_from_slice(data);
         while let Some((&[flag, length @ ..], rest)) =
             self.buffer[self.complete..].split_first_chunk::<PREFIX_BYTES>()
         {
             let length = u32::from_be_bytes(length) as usize;
             if flag > 1 {
-                return Err(Invalid::Flag);
+                return Err(FramingError::Flag);
             }
             if length > self.max_message_bytes {
-                return Err(Invalid::TooLarge(self.max_message_bytes));
+                return Err(FramingError::TooLarge(self.max_message_bytes));
             }
             if rest.len() < length {
                 break;
@@ -51,9 +51,9 @@ impl Messages {
     }
 
     /// Checks that the bytes that have not been taken fit one message.
-    pub(super) fn check_single(&self) -> Result<(), Invalid> {
+    pub(super) fn check_single(&self) -> Result<(), FramingError> {
         let fits = self.buffer.len() <= PREFIX_BYTES + self.max_message_bytes;
-        if fits { Ok(()) } else { Err(Invalid::TooLarge(self.max_message_bytes)) }
+        if fits { Ok(()) } else { Err(FramingError::TooLarge(self.max_message_bytes)) }
     }
 
     /// All bytes that have not been taken.

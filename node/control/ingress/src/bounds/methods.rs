@@ -20,7 +20,7 @@ pub(super) enum Shape {
 }
 
 impl Shape {
-    pub(super) fn of(path: &str) -> Self {
+    pub(super) fn for_path(path: &str) -> Self {
         if path == TUNNEL {
             Self::Tunnel
         } else if rpcs::find(path).is_some_and(|rpc| rpc.client_streaming) {

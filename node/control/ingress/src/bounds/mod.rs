@@ -32,7 +32,7 @@ use sandkeeper_transport::shares::{Full, Permit};
 use tonic::body::Body;
 
 pub use self::budget::{Budget, Holder};
-pub use self::files::{LEAST_FILES, Reserve, open_files, share_of_files};
+pub use self::files::{Incoming, LEAST_FILES, Reserve, open_files, share_of_files};
 use self::methods::Shape;
 use self::port::Port;
 pub use self::port::{Bounds, Counters};
@@ -74,16 +74,17 @@ impl Ingress {
     /// Bounds the body of a gRPC request, and adds the socket's `ConnectionInfo` to its extensions.
     pub fn request(&self, request: Request<Body>) -> Request<Body> {
         let (mut head, body) = request.into_parts();
-        let connection =
-            head.extensions.get::<Accepted>().cloned().map(|Accepted { info, connection, .. }| {
-                head.extensions.insert(info);
-                connection
-            });
+        let mut connection = None;
+        if let Some(accepted) = head.extensions.get::<Accepted>().cloned() {
+            head.extensions.insert(accepted.info);
+            connection = Some(accepted.connection);
+        }
         let path = head.uri.path();
         let max_message_bytes = methods::max_message_bytes(path, self.0.max_message_bytes);
-        let receiver = Receiver::new(body, Shape::of(path), max_message_bytes);
+        let receiver = Receiver::new(body, Shape::for_path(path), max_message_bytes);
         let header_bytes = || path.len() + size_of_headers(&head.headers);
-        let (body, charges) = upload::bounded(receiver, is_public(path), header_bytes, &self.0, connection);
+        let upload::Bounded { body, charges } =
+            upload::bounded(receiver, is_public(path), header_bytes, &self.0, connection);
         if let Some(charges) = charges {
             head.extensions.insert(charges);
         }

@@ -8,7 +8,7 @@ use http_body::Body as _;
 use tonic::Status;
 use tonic::body::Body;
 
-use super::framing::{Invalid, Messages};
+use super::framing::{FramingError, Messages};
 use super::methods::Shape;
 
 /// Reading a stream pauses when this many bytes of complete messages wait for the handler.
@@ -46,12 +46,12 @@ impl Receiver {
             match pushed {
                 Some(Ok(Ok(()))) => {}
                 // tonic reports a truncated message or an invalid flag when it gets the bytes.
-                None | Some(Ok(Err(Invalid::Flag))) => {
+                None | Some(Ok(Err(FramingError::Flag))) => {
                     self.messages.release_partial();
                     self.source = None;
                 }
                 // This is tonic's code for an oversized message, which the API translates.
-                Some(Ok(Err(Invalid::TooLarge(most)))) => {
+                Some(Ok(Err(FramingError::TooLarge(most)))) => {
                     self.fail(Status::out_of_range(format!("a message may have at most {most} bytes")));
                 }
                 Some(Err(error)) => self.fail(error),
@@ -62,7 +62,7 @@ impl Receiver {
         completed
     }
 
-    fn push(&mut self, data: &[u8]) -> Result<(), Invalid> {
+    fn push(&mut self, data: &[u8]) -> Result<(), FramingError> {
         self.messages.push(data)?;
         if self.shape == Shape::Single { self.messages.check_single() } else { Ok(()) }
     }

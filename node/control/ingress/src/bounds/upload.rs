@@ -28,18 +28,25 @@ use super::rejection::{evicted, timed_out};
 /// About what a call costs beside its headers and its body: two tasks and the state of its stream.
 const CALL_BYTES: usize = 8 * 1024;
 
-/// Returns a body that yields only complete messages, within the bounds of `port`, and its charges if it has any.
+/// A request body that yields only complete messages.
+pub(super) struct Bounded {
+    pub body: Body,
+    /// `None` if the whole body had arrived already.
+    pub charges: Option<Charges>,
+}
+
+/// Puts a body within the bounds of `port`.
 pub(super) fn bounded(
     mut receiver: Receiver,
     is_public: bool,
     header_bytes: impl FnOnce() -> usize,
     port: &Arc<Port>,
     connection: Option<Arc<Connection>>,
-) -> (Body, Option<Charges>) {
+) -> Bounded {
     // Most requests arrive together with their headers. They need no task, timer or lock.
     receiver.read(&mut Context::from_waker(Waker::noop()));
     if let Some(whole) = receiver.take_whole() {
-        return (Body::new(Full::new(whole)), None);
+        return Bounded { body: Body::new(Full::new(whole)), charges: None };
     }
     let (unfinished, unread) =
         if is_public { (&port.public, &port.public) } else { (&port.unfinished, &port.unread) };
@@ -57,10 +64,11 @@ pub(super) fn bounded(
         handler: AtomicWaker::new(),
         reader: AtomicWaker::new(),
     });
+    // Charges what the first read has buffered.
     upload.update(|_| ());
     tokio::spawn(read(Arc::clone(&upload)));
     let charges = Charges(Arc::downgrade(&upload));
-    (Body::new(BoundedBody { upload, rest: None }), Some(charges))
+    Bounded { body: Body::new(BoundedBody { upload, rest: None }), charges: Some(charges) }
 }
 
 /// The charges of a request. Its namespace is known only after authentication.
@@ -102,10 +110,11 @@ struct State {
 impl Upload {
     /// Applies `change`, and then brings the deadline and the charges up to date.
     fn update<T>(&self, change: impl FnOnce(&mut State) -> T) -> T {
-        let (result, exceeded) = {
-            let mut state = self.state.lock();
-            (change(&mut state), self.account(&mut state))
-        };
+        let mut state = self.state.lock();
+        let result = change(&mut state);
+        let exceeded = self.account(&mut state);
+        // An eviction takes the lock of its holder, which may be this upload.
+        drop(state);
         if exceeded {
             self.port.unfinished.enforce();
             self.port.unread.enforce();
@@ -114,7 +123,7 @@ impl Upload {
         result
     }
 
-    /// Returns whether a budget is exceeded.
+    /// Updates the deadline and the charges. Returns whether a budget is exceeded.
     fn account(&self, state: &mut State) -> bool {
         let receiver = &state.receiver;
         let (unfinished, mut unread) = if receiver.awaits_client() {
@@ -132,12 +141,15 @@ impl Upload {
         if receiver.shape == Shape::Tunnel {
             unread = 0;
         }
-        if std::mem::replace(&mut state.paused, paused) != paused
+        if state.paused != paused
             && let Some(connection) = &self.connection
         {
             connection.count_paused(paused);
         }
-        state.unfinished.set(unfinished) | state.unread.set(unread)
+        state.paused = paused;
+        let exceeds_unfinished = state.unfinished.set(unfinished);
+        let exceeds_unread = state.unread.set(unread);
+        exceeds_unfinished || exceeds_unread
     }
 
     fn abort(&self, error: Option<Status>) {
@@ -183,6 +195,7 @@ async fn read(upload: Arc<Upload>) {
                 timer.as_mut().reset(deadline);
             }
             std::task::ready!(timer.as_mut().poll(cx));
+            // A client that this node's backpressure may hold up gets a new deadline.
             if upload.connection.as_deref().is_some_and(Connection::may_be_blocked) {
                 upload.state.lock().deadline = None;
             } else {

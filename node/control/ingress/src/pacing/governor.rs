@@ -81,7 +81,7 @@ impl Phase {
     }
 }
 
-/// See the module.
+/// Turns rounds of probes into a rate.
 #[derive(Default)]
 pub struct Governor {
     shortest: BTreeMap<String, Duration>,
@@ -109,7 +109,7 @@ impl Governor {
 
     /// Takes a round of probes, and the bytes since the previous one. Returns the rate in bytes per second, if it is limited.
     pub fn update(&mut self, now: Instant, probes: &[Probe], bytes: u64) -> Option<u64> {
-        let Averages { throughput, allowed } = self.averages(now, bytes);
+        let Averages { throughput, allowed } = self.update_averages(now, bytes);
         let has_queue = self.observe(now, probes);
         self.phase = match self.phase {
             Phase::Draining { capacity, .. } if !has_queue => Phase::Rising { since: now, capacity },
@@ -129,10 +129,13 @@ impl Governor {
         self.rate.map(|rate| rate as u64)
     }
 
-    /// Returns whether a queue stands.
+    /// Records a round of probes. Returns whether a queue stands.
     fn observe(&mut self, now: Instant, probes: &[Probe]) -> bool {
         let is_delayed = !probes.is_empty() && !probes.iter().any(|probe| self.is_clear(probe));
-        let is_foreign = is_delayed && now - *self.delayed_since.get_or_insert(now) >= FOREIGN_AFTER;
+        if is_delayed {
+            self.delayed_since.get_or_insert(now);
+        }
+        let is_foreign = is_delayed && self.delayed_since.is_some_and(|since| now - since >= FOREIGN_AFTER);
         for Probe { path, round_trip } in probes {
             let shortest = self.shortest.entry(path.clone()).or_insert(*round_trip);
             if is_foreign || *round_trip < *shortest {
@@ -148,13 +151,13 @@ impl Governor {
         self.delayed_rounds >= CONFIRMING_ROUNDS
     }
 
-    fn averages(&mut self, now: Instant, bytes: u64) -> Averages {
+    fn update_averages(&mut self, now: Instant, bytes: u64) -> Averages {
         let last = self.progress.back().copied().unwrap_or(Progress { at: now, moved: 0.0, allowed: 0.0 });
         let allowed = self.rate.map_or(bytes as f64, |rate| rate * (now - last.at).as_secs_f64());
         let newest = Progress { at: now, moved: last.moved + bytes as f64, allowed: last.allowed + allowed };
-        while self.progress.len() > 1
-            && self.progress.pop_front_if(|oldest| now - oldest.at > AVERAGED).is_some()
-        {}
+        while self.progress.len() > 1 && now - self.progress[0].at > AVERAGED {
+            self.progress.pop_front();
+        }
         let oldest = self.progress.front().copied().filter(|oldest| oldest.at < now);
         self.progress.push_back(newest);
         let Some(oldest) = oldest else { return Averages::default() };

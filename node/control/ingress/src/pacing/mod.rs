@@ -78,7 +78,8 @@ impl Pacer {
             Direction::Incoming => &self.0.incoming,
             Direction::Outgoing => &self.0.outgoing,
         };
-        if lane.bytes.fetch_add(bytes as u64, Ordering::Relaxed) == 0 {
+        let earlier_bytes = lane.bytes.fetch_add(bytes as u64, Ordering::Relaxed);
+        if earlier_bytes == 0 {
             self.0.moved.notify_one();
         }
         let cost = Duration::from_secs_f64(bytes as f64 / self.rate()? as f64);

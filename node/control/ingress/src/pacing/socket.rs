@@ -44,8 +44,8 @@ impl Meter {
         self.uncharged += bytes;
         if self.uncharged >= QUANTUM {
             let paid = pacer.charge(direction, std::mem::take(&mut self.uncharged));
-            let previous = std::mem::replace(&mut self.paid, paid).filter(|at| *at > Instant::now());
-            self.pause = previous.map(|at| Box::pin(sleep_until(at)));
+            self.pause = self.paid.filter(|at| *at > Instant::now()).map(|at| Box::pin(sleep_until(at)));
+            self.paid = paid;
         }
     }
 }

@@ -19,7 +19,7 @@ const PACKAGE: &str = "sandkeeper.v1";
 struct Comments(HashMap<Vec<i32>, String>);
 
 impl Comments {
-    fn of(file: &FileDescriptor) -> Self {
+    fn for_file(file: &FileDescriptor) -> Self {
         let SourceCodeInfo { location } = file.file_descriptor_proto().source_code_info.clone().unwrap();
         let one_line = |text: &str| text.split_whitespace().collect::<Vec<_>>().join(" ");
         let escaped = |text: &str| {
@@ -139,7 +139,7 @@ fn enumeration(page: &mut String, comments: &Comments, described: &EnumDescripto
 fn reference() -> String {
     let pool = sandkeeper_proto::descriptor_pool();
     let files = pool.files().filter(|file| file.package_name() == PACKAGE);
-    let mut files: Vec<_> = files.map(|file| (Comments::of(&file), file)).collect();
+    let mut files: Vec<_> = files.map(|file| (Comments::for_file(&file), file)).collect();
     files.sort_by_key(|(_, file)| file.name().to_owned());
     let mut page = format!(
         "# gRPC reference\n\n\
