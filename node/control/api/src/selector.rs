@@ -9,7 +9,7 @@ use std::str::FromStr;
 
 use sandkeeper_statemachine::limits::MAX_LABELS;
 
-/// The most bytes of a selector. It has room for [`MAX_LABELS`] terms of the longest keys and values.
+/// The most bytes of a selector. It fits [`MAX_LABELS`] terms of the longest keys and values.
 pub const MAX_SELECTOR_BYTES: usize = 64 * 1024;
 
 /// Matches the labels that meet all of its terms.
@@ -150,7 +150,9 @@ impl Parser<'_> {
     /// Skips whitespace, and then `token` if it comes next.
     fn eat(&mut self, token: &str) -> bool {
         self.rest = self.rest.trim_start();
-        self.rest.strip_prefix(token).inspect(|rest| self.rest = rest).is_some()
+        let Some(rest) = self.rest.strip_prefix(token) else { return false };
+        self.rest = rest;
+        true
     }
 
     fn expected(&self, what: &str) -> SelectorError {

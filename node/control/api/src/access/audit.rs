@@ -50,8 +50,10 @@ pub(crate) struct Deferred(Option<Arc<Audit>>);
 
 impl Deferred {
     /// Holds back the line of the current call.
-    pub(crate) fn current() -> Self {
-        Self(CURRENT.try_with(Arc::clone).ok().filter(|audit| audit.is_due.swap(false, Ordering::Relaxed)))
+    pub(crate) fn take_current() -> Self {
+        let Ok(audit) = CURRENT.try_with(Arc::clone) else { return Self(None) };
+        let was_due = audit.is_due.swap(false, Ordering::Relaxed);
+        Self(was_due.then_some(audit))
     }
 
     /// Only the first call writes a line.
@@ -67,7 +69,9 @@ impl Deferred {
     }
 
     fn release(&mut self) -> Option<Arc<Audit>> {
-        self.0.take().inspect(|audit| audit.is_due.store(true, Ordering::Relaxed))
+        let audit = self.0.take()?;
+        audit.is_due.store(true, Ordering::Relaxed);
+        Some(audit)
     }
 }
 
@@ -119,7 +123,7 @@ impl Audit {
             remote,
             forwarded_for: header(FORWARDED_FOR_KEY).and_then(|address| address.parse().ok()),
             is_marked_forwarded: headers.contains_key(FORWARDED_KEY),
-            subject: Mutex::new(Subject::of(method)),
+            subject: Mutex::new(Subject::for_method(method)),
             is_due: AtomicBool::new(false),
         }
     }
@@ -160,7 +164,8 @@ impl Audit {
 
     fn write(&self, outcome: Outcome, error: Option<&Status>) {
         let subject = self.subject.lock();
-        let is_due = self.is_due.swap(false, Ordering::Relaxed) && subject.action.is_some();
+        let was_due = self.is_due.swap(false, Ordering::Relaxed);
+        let is_due = was_due && subject.action.is_some();
         if !is_due && outcome != Outcome::Refused {
             return;
         }

@@ -1,10 +1,10 @@
 //! Checks credentials against a state.
 
 use std::sync::Arc;
-use std::time::{Duration, UNIX_EPOCH};
 
 use sandkeeper_pki::{CertificateInfo, Kind};
 use sandkeeper_statemachine::{Credential, Grants, Principal, Rejection, Role, State, Timestamp, TokenState};
+use sandkeeper_system::unix_time;
 
 use super::caller::Caller;
 use super::presented::{ACTING_NAMESPACE_KEY, Presented};
@@ -42,24 +42,26 @@ fn identify(
     secured: bool,
     wall: Timestamp,
 ) -> Result<Caller, Rejection> {
-    let caller = match (&presented.token, &presented.certificate) {
+    match (&presented.token, &presented.certificate) {
         (Some(proof), _) => {
             let is_gateway = |voucher: &Presented| {
                 let voucher = identify(voucher, state, secured, wall);
                 matches!(voucher, Ok(Caller::Client(principal)) if principal.role == Role::Gateway)
             };
+            // A call that is open, or that a gateway vouches for, may go on with a secret that a rotation has
+            // replaced.
             let is_open = presented.is_open || presented.continued_by.as_deref().is_some_and(is_gateway);
             let find = if is_open { State::reauthenticate } else { State::authenticate };
-            return acting(find(state, proof, state.now(wall))?.principal(*proof), presented);
+            acting(find(state, proof, state.now(wall))?.principal(*proof), presented)
         }
-        (None, Some(certificate)) => return certified(certificate, presented, state, wall),
+        (None, Some(certificate)) => certified(certificate, presented, state, wall),
         (None, None) if secured => Err(unauthenticated(
             "the cluster is secured, and the request has no token or client certificate; set SANDKEEPER_TOKEN",
         )),
+        // A gateway that has lost its token must not act with the rights of an anonymous caller.
+        (None, None) if presented.acting_namespace.is_some() => Err(not_a_gateway()),
         (None, None) => Ok(Caller::Anonymous),
-    };
-    // A gateway that has lost its token must not act with the rights of an anonymous caller.
-    caller.and_then(|caller| presented.acting_namespace.as_ref().map_or(Ok(caller), |_| Err(not_a_gateway())))
+    }
 }
 
 fn certified(
@@ -88,7 +90,7 @@ fn certified(
         Kind::Gateway => Role::Gateway,
         Kind::User => Role::User,
     };
-    if certificate.not_after < UNIX_EPOCH + Duration::from_nanos(wall.0.unsigned_abs()) {
+    if certificate.not_after < unix_time::from_nanos(wall.0) {
         return Err(unauthenticated(&format!("the certificate of {path} has expired")));
     }
     let namespace = identity.namespace.as_deref().map(str::parse).transpose();

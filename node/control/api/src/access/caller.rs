@@ -23,7 +23,7 @@ pub(crate) enum Caller {
 
 impl Caller {
     /// The caller of a request.
-    pub(crate) fn of<T>(request: &Request<T>) -> Self {
+    pub(crate) fn from_request<T>(request: &Request<T>) -> Self {
         request.extensions().get::<Self>().cloned().unwrap_or_default()
     }
 }

@@ -5,9 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use sandkeeper_control_consensus::metrics::{Metrics, OneLabel};
 use sandkeeper_control_consensus::raft::RaftNode;
 use sandkeeper_control_consensus::wall_clock::wall;
+use sandkeeper_control_metrics::{Metrics, OneLabel};
 use sandkeeper_statemachine::{Credential, Rejection, Role};
 use tokio::time::Instant;
 use tonic::{Code, Status};
@@ -31,13 +31,13 @@ pub(crate) enum Denial {
     Rejected(Rejection),
     /// The node cannot tell whether the credential is valid.
     Stale,
-    /// The same for an `exec` that was admitted, and may have started its command.
+    /// [`Self::Stale`] for an `exec` that was admitted, and may have started its command.
     StaleExec,
     /// The node is outside the cluster, for this reason.
     Outside(&'static str),
 }
 
-/// See the module. Cheap to clone.
+/// Checks credentials against this node's state. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct Gate(Arc<Inner>);
 
@@ -46,8 +46,13 @@ struct Inner {
     metrics: Arc<Metrics>,
     /// This node has applied everything that was committed before this time.
     confirmed: Mutex<Option<Instant>>,
-    /// The start of the current second, and the denials in it.
-    logged: Mutex<(Instant, u32)>,
+    denials: Mutex<DenialCount>,
+}
+
+/// The denials of the current second.
+struct DenialCount {
+    since: Instant,
+    count: u32,
 }
 
 impl Gate {
@@ -56,7 +61,7 @@ impl Gate {
             raft,
             metrics,
             confirmed: Mutex::default(),
-            logged: Mutex::new((Instant::now(), 0)),
+            denials: Mutex::new(DenialCount { since: Instant::now(), count: 0 }),
         }))
     }
 
@@ -79,17 +84,16 @@ impl Gate {
     /// created.
     pub(super) async fn admit(&self, presented: &Presented, rule: Rule) -> Result<Caller, Denial> {
         let names_token = presented.token.is_some() || presented.acting_token.is_some();
-        let caller = match self.check(presented, rule) {
-            Err(Denial::Rejected(Rejection::Unauthenticated(_))) if names_token => None,
-            Err(Denial::Stale) => None,
-            decided => Some(decided?),
-        };
-        let caller = match caller {
-            Some(caller) => caller,
-            None if Box::pin(self.confirm(CONFIRM_TIMEOUT)).await => self.check(presented, rule)?,
-            None => return Err(self.0.raft.outside().map_or(Denial::Stale, Denial::Outside)),
-        };
-        Ok(caller)
+        match self.check(presented, rule) {
+            Err(Denial::Rejected(Rejection::Unauthenticated(_))) if names_token => {}
+            Err(Denial::Stale) => {}
+            decided => return decided,
+        }
+        let has_caught_up = Box::pin(self.confirm(CONFIRM_TIMEOUT)).await;
+        if !has_caught_up {
+            return Err(self.0.raft.outside().map_or(Denial::Stale, Denial::Outside));
+        }
+        self.check(presented, rule)
     }
 
     /// Whether the credentials are valid now.
@@ -133,17 +137,18 @@ impl Gate {
             _ => return,
         };
         self.0.metrics.access_denied.get_or_create(&OneLabel { name: "reason", value: reason }).inc();
-        let mut logged = self.0.logged.lock();
+        // A flood of denials must not flood the log. The first line of the next second counts those that were left out.
+        let mut denials = self.0.denials.lock();
         let mut unlogged = 0;
-        if logged.0.elapsed() >= Duration::from_secs(1) {
-            unlogged = logged.1.saturating_sub(LOGGED_PER_SECOND);
-            *logged = (Instant::now(), 0);
+        if denials.since.elapsed() >= Duration::from_secs(1) {
+            unlogged = denials.count.saturating_sub(LOGGED_PER_SECOND);
+            *denials = DenialCount { since: Instant::now(), count: 0 };
         }
-        logged.1 = logged.1.saturating_add(1);
-        if logged.1 > LOGGED_PER_SECOND {
+        denials.count = denials.count.saturating_add(1);
+        if denials.count > LOGGED_PER_SECOND {
             return;
         }
-        drop(logged);
+        drop(denials);
         tracing::warn!(
             method = path,
             principal = caller.map(tracing::field::display),

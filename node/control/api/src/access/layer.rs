@@ -40,7 +40,7 @@ pub(crate) struct AccessLayer {
 
 impl AccessLayer {
     pub(crate) fn new(gate: Gate, status: fn(&Denial) -> Status) -> Self {
-        Self { gate, status, open: OpenCalls::start(OpenCall::may_continue) }
+        Self { gate, status, open: OpenCalls::start(OpenCall::enforce) }
     }
 }
 
@@ -110,7 +110,6 @@ where
 /// A call that was admitted.
 struct OpenCall {
     layer: AccessLayer,
-    path: &'static str,
     rule: Rule,
     presented: Presented,
     caller: Caller,
@@ -131,20 +130,23 @@ impl OpenCall {
         headers: &HeaderMap,
         connection: Option<&ConnectionInfo>,
     ) -> Result<Self, Status> {
-        let (path, rule) =
-            Rule::of(path).ok_or_else(|| Status::unimplemented("this node has no such method"))?;
+        let rule =
+            Rule::for_path(path).ok_or_else(|| Status::unimplemented("this node has no such method"))?;
         let remote = connection.and_then(|connection| connection.remote);
-        let mut audit = Audit::new(path, headers, remote);
+        let mut audit = Audit::new(rule.path, headers, remote);
         let admitted = async {
             if rule.is_public() {
                 return Ok((Presented::default(), Caller::Anonymous));
             }
             let mut presented = Presented::read(headers, connection).map_err(Denial::Rejected)?;
-            presented.continued_by.take_if(|_| !may_be_continued(path));
+            if !may_be_continued(path) {
+                presented.continued_by = None;
+            }
             let caller = layer.gate.admit(&presented, rule).await?;
+            // These are set before the role is checked, so that the line of a refusal names the caller.
             audit.caller = caller.clone();
             audit.issuer = layer.gate.issuer(&presented);
-            rule.check(&caller, path).map_err(Denial::Rejected)?;
+            rule.check(&caller).map_err(Denial::Rejected)?;
             Ok((presented, caller))
         };
         let (presented, caller) = admitted.await.map_err(|denial| {
@@ -155,7 +157,6 @@ impl OpenCall {
         })?;
         Ok(Self {
             layer,
-            path,
             rule,
             presented: Presented { is_open: true, ..presented },
             caller,
@@ -169,11 +170,11 @@ impl OpenCall {
     }
 
     fn record(&self, status: &Status) {
-        self.layer.gate.record(status, self.path, Some(&self.caller), self.remote);
+        self.layer.gate.record(status, self.rule.path, Some(&self.caller), self.remote);
         self.audit.log(Some(status));
     }
 
-    /// The status that ends the call, if it is no longer authorized.
+    /// If the call is no longer authorized, records the status that ends it, and returns that.
     fn recheck(&self) -> Option<Status> {
         let AccessLayer { gate, status, .. } = &self.layer;
         let status = if let Some(status) = self.cut.get() {
@@ -189,7 +190,8 @@ impl OpenCall {
                 denial => status(&denial),
             }
         };
-        if self.cut.set(status.clone()).is_ok() {
+        let is_first_cut = self.cut.set(status.clone()).is_ok();
+        if is_first_cut {
             self.record(&status);
         }
         Some(status)
@@ -205,7 +207,8 @@ impl OpenCall {
         if !self.rule.streams() {
             // Most calls end sooner, and never take the shared lock.
             sleep(RECHECK).await;
-            if self.may_continue() {
+            let may_continue = self.enforce();
+            if may_continue {
                 self.layer.open.add(self);
             }
         }
@@ -217,9 +220,9 @@ impl OpenCall {
         }
     }
 
-    /// Cuts off a call that is no longer authorized. It drops the bodies, because they are not polled while their client
-    /// does not read.
-    fn may_continue(&self) -> bool {
+    /// Cuts off a call that is no longer authorized, and returns whether it may continue. It drops the bodies, because they
+    /// are not polled while their client does not read.
+    fn enforce(&self) -> bool {
         let is_authorized = self.recheck().is_none();
         if !is_authorized {
             self.bodies.iter().for_each(Slot::clear);

@@ -29,5 +29,5 @@ pub(crate) use caller::Caller;
 pub(crate) use gate::{Denial, Gate};
 pub(crate) use layer::AccessLayer;
 pub use presented::{ACTING_NAMESPACE_KEY, ACTOR_KEY, MAX_ACTOR_BYTES};
-pub(crate) use presented::{FORWARDED_KEY, JOIN_TOKEN_PREFIX, TOKEN_PREFIX, actor_name};
+pub(crate) use presented::{FORWARDED_KEY, actor_name};
 pub(crate) use subject::MAX_FURTHER_PATHS;

@@ -10,6 +10,7 @@ use super::presented::ACTING_NAMESPACE_KEY;
 /// The rule of an RPC of the API port.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Rule {
+    pub path: &'static str,
     declared: rpc::Rule,
     streams: bool,
 }
@@ -37,10 +38,14 @@ pub(super) fn may_be_continued(path: &str) -> bool {
 }
 
 impl Rule {
-    /// The rule for the path of a request, and that path. None: nobody may call it.
-    pub(super) fn of(path: &str) -> Option<(&'static str, Self)> {
+    /// The rule for the path of a request. None: nobody may call it.
+    pub(super) fn for_path(path: &str) -> Option<Self> {
         let rpc = rpcs::find(path)?;
-        Some((rpc.path, Self { declared: rpc.rule?, streams: rpc.client_streaming || rpc.server_streaming }))
+        Some(Self {
+            path: rpc.path,
+            declared: rpc.rule?,
+            streams: rpc.client_streaming || rpc.server_streaming,
+        })
     }
 
     /// Whether credentials are ignored.
@@ -66,7 +71,7 @@ impl Rule {
     }
 
     /// Checks an authenticated caller's role. An anonymous caller exists only in an open cluster, which allows everything.
-    pub(super) fn check(self, caller: &Caller, path: &str) -> Result<(), Rejection> {
+    pub(super) fn check(self, caller: &Caller) -> Result<(), Rejection> {
         let (member_of, name, role): (&[Callers], _, _) = match caller {
             Caller::Anonymous => return Ok(()),
             Caller::Agent(_) => (&[Callers::Agents], "agent", None),
@@ -80,7 +85,7 @@ impl Rule {
         if self.admits(member_of) {
             return Ok(());
         }
-        let method = path.rsplit('/').next().unwrap_or(path);
+        let method = self.path.rsplit('/').next().unwrap_or(self.path);
         let hint = match role {
             Some(Role::Gateway) if self.admits(groups(Role::User, true)) => {
                 format!(" without the metadata {ACTING_NAMESPACE_KEY}")

@@ -5,9 +5,10 @@ use std::sync::Arc;
 use axum::http::HeaderMap;
 use axum::http::header::AUTHORIZATION;
 use sandkeeper_pki::CertificateInfo;
-use sandkeeper_proto::text;
+use sandkeeper_redaction::{E2B_KEY_PREFIX, from_e2b_key};
 use sandkeeper_statemachine::{Grants, Label, Rejection, TokenId, TokenProof};
 use sandkeeper_transport::ConnectionInfo;
+use sandkeeper_vocabulary::tokens;
 
 /// The metadata key with which a caller names whom it acts for.
 pub const ACTOR_KEY: &str = "sandkeeper-actor";
@@ -23,10 +24,6 @@ const ACTING_TOKEN_KEY: &str = "sandkeeper-acting-token";
 const CONTINUED_BY_KEY: &str = "sandkeeper-continued-by";
 /// The metadata key that marks a call from another node.
 pub(crate) const FORWARDED_KEY: &str = "sandkeeper-forwarded";
-
-/// The prefixes let secret scanners and people recognize tokens.
-pub(crate) const TOKEN_PREFIX: &str = "skt_";
-pub(crate) const JOIN_TOKEN_PREFIX: &str = "skj_";
 
 /// What a request presents. Only the certificate is verified, and only by the TLS handshake.
 #[derive(Clone, Debug, Default)]
@@ -90,16 +87,16 @@ impl Presented {
 fn bearer(value: &[u8]) -> Option<TokenProof> {
     let value = String::from_utf8_lossy(value);
     let (scheme, token) = value.trim().split_once([' ', '\t']).unwrap_or((value.trim(), ""));
-    let lacks_scheme = [TOKEN_PREFIX, JOIN_TOKEN_PREFIX, text::E2B_KEY_PREFIX]
+    let lacks_scheme = [tokens::API_PREFIX, tokens::JOIN_PREFIX, E2B_KEY_PREFIX]
         .iter()
         .any(|prefix| scheme.starts_with(prefix));
     let token =
         if lacks_scheme { scheme } else { scheme.eq_ignore_ascii_case("bearer").then_some(token.trim())? };
-    if let Some(token) = text::from_e2b_key(token) {
+    if let Some(token) = from_e2b_key(token) {
         return Some(TokenProof::of(&token));
     }
     // The CA's fingerprint, after the dot of a join token, is not part of the secret.
-    let fingerprinted = token.split_once('.').filter(|_| token.starts_with(JOIN_TOKEN_PREFIX));
+    let fingerprinted = token.split_once('.').filter(|_| token.starts_with(tokens::JOIN_PREFIX));
     Some(TokenProof::of(fingerprinted.map_or(token, |(secret, _)| secret)))
 }
 

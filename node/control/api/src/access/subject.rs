@@ -29,7 +29,7 @@ pub(crate) struct Subject {
 
 impl Subject {
     /// The subject of an RPC. One that runs a task gets its action from [`Self::task`].
-    pub(super) fn of(method: &str) -> Self {
+    pub(super) fn for_method(method: &str) -> Self {
         let action = match method {
             "SubmitJob" => "job",
             "StartBuild" => "build",
@@ -131,6 +131,7 @@ impl Subject {
         });
     }
 
+    /// This and the next three methods add the details of a task, and return its action.
     fn command(&mut self, action: &'static str, command: Option<&v1::ExecCommand>) -> &'static str {
         let Some(command) = command else { return action };
         self.detail("user", &command.user);

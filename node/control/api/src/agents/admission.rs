@@ -12,7 +12,7 @@ use tokio::time::Instant;
 use tracing::{error, warn};
 
 use super::gate::AgentGate;
-use super::goodbye::{duplicate, farewell, goodbye, superseded};
+use super::goodbye::{duplicate, goodbye, goodbye_with_delay, superseded};
 
 /// The longest time that a hello waits for the previous process to respond. Agents wait twice as long for a welcome.
 const PING_TIMEOUT: Duration = Duration::from_secs(5);
@@ -89,5 +89,5 @@ fn undecided(holder: &Session) -> v1::ServerMessage {
     let connected = &holder.connection_id;
     warn!(%agent, connected, "a second process claims to be this agent; it has to wait for the leader's decision");
     let reason = format!("another process is connected as this agent (connection {})", holder.connection_id);
-    farewell(&reason, UNDECIDED_MILLIS, false)
+    goodbye_with_delay(&reason, UNDECIDED_MILLIS, false)
 }

@@ -14,9 +14,8 @@ const MAX_REFUSALS: usize = 256;
 pub(super) fn log(heartbeat: &v1::Heartbeat, agent: &AgentId, gate: &AgentGate) {
     DROPPED_REFUSALS.fetch_add(heartbeat.dropped_egress_refusals, Ordering::Relaxed);
     for refusal in heartbeat.egress_refusals.iter().take(MAX_REFUSALS) {
-        let (Ok(id), Some(entry)) = (refusal.sandbox_id.parse::<SandboxId>(), &refusal.entry) else {
-            continue;
-        };
+        let Ok(id) = refusal.sandbox_id.parse::<SandboxId>() else { continue };
+        let Some(entry) = &refusal.entry else { continue };
         // The agent does not learn the name that a claim gives a sandbox.
         let name = gate.replica.look(|view| {
             let sandbox = view.state.sandbox(&id)?;

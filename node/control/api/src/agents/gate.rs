@@ -4,7 +4,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use sandkeeper_control_consensus::clock::Clocks;
-use sandkeeper_control_consensus::metrics::Metrics;
 use sandkeeper_control_consensus::raft::LeaderTerm;
 use sandkeeper_control_consensus::replica::Replica;
 use sandkeeper_control_leader::applier::{VolumeStores, WorkerContext};
@@ -12,6 +11,7 @@ use sandkeeper_control_leader::commands::Commands;
 use sandkeeper_control_leader::decider::LeaderKnowledge;
 use sandkeeper_control_leader::secrets::Secrets;
 use sandkeeper_control_leader::sessions::{Sessions, Turns};
+use sandkeeper_control_metrics::Metrics;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;

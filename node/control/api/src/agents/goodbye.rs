@@ -9,15 +9,15 @@ const RETRY_AFTER_MILLIS: u32 = 500;
 const NOT_YET_MILLIS: u32 = 5_000;
 
 pub(super) fn goodbye(reason: &str, fatal: bool) -> v1::ServerMessage {
-    farewell(reason, RETRY_AFTER_MILLIS, fatal)
+    goodbye_with_delay(reason, RETRY_AFTER_MILLIS, fatal)
 }
 
 /// Refuses an agent until an operator admits it.
 pub(super) fn not_yet(reason: &str) -> v1::ServerMessage {
-    farewell(reason, NOT_YET_MILLIS, false)
+    goodbye_with_delay(reason, NOT_YET_MILLIS, false)
 }
 
-pub(super) fn farewell(reason: &str, retry_after_millis: u32, fatal: bool) -> v1::ServerMessage {
+pub(super) fn goodbye_with_delay(reason: &str, retry_after_millis: u32, fatal: bool) -> v1::ServerMessage {
     message(v1::Goodbye { reason: reason.to_owned(), retry_after_millis, fatal, ..v1::Goodbye::default() })
 }
 

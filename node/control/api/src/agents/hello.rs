@@ -1,24 +1,46 @@
 //! Decodes an agent's hello.
 
-use sandkeeper_control_leader::wire::{mode_of, named};
+use sandkeeper_control_wire::{FieldError, in_field, mode_of};
 use sandkeeper_proto::v1;
 use sandkeeper_statemachine::{
     AgentSpec, Capabilities, Capacity, HostDir, Incarnation, Label, NetworkMode, PortRange, State,
 };
 use sandkeeper_transport::address::Host;
+use tonic::Status;
 use uuid::Uuid;
 
+/// Why a hello is invalid.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub(super) struct HelloError(String);
+
+impl From<FieldError> for HelloError {
+    fn from(error: FieldError) -> Self {
+        Self(error.to_string())
+    }
+}
+
+impl From<HelloError> for Status {
+    fn from(error: HelloError) -> Self {
+        Self::invalid_argument(error.0)
+    }
+}
+
 /// The spec of the agent that sent `hello`.
-pub(super) fn agent_spec(hello: &v1::Hello) -> Result<AgentSpec, String> {
-    let incarnation = hello.incarnation.as_ref().ok_or("hello.incarnation is missing")?;
+pub(super) fn agent_spec(hello: &v1::Hello) -> Result<AgentSpec, HelloError> {
+    let incarnation =
+        hello.incarnation.as_ref().ok_or_else(|| HelloError("hello.incarnation is missing".to_owned()))?;
     let capacity = hello.capacity.unwrap_or_default();
-    let pool =
-        if hello.pool.is_empty() { Label::default_name() } else { named("hello.pool", hello.pool.parse())? };
+    let pool = if hello.pool.is_empty() {
+        Label::default_name()
+    } else {
+        in_field("hello.pool", hello.pool.parse())?
+    };
     Ok(AgentSpec {
-        agent_id: named("hello.agent_id", hello.agent_id.parse())?,
+        agent_id: in_field("hello.agent_id", hello.agent_id.parse())?,
         incarnation: Incarnation {
             ledger: Uuid::try_parse(&incarnation.ledger_id)
-                .map_err(|_| "hello.incarnation.ledger_id is not a UUID".to_owned())?,
+                .map_err(|_| HelloError("hello.incarnation.ledger_id is not a UUID".to_owned()))?,
             start: incarnation.start,
         },
         capacity: Capacity {
@@ -38,11 +60,11 @@ pub(super) fn agent_spec(hello: &v1::Hello) -> Result<AgentSpec, String> {
     })
 }
 
-fn capabilities(hello: &v1::Hello) -> Result<Option<Capabilities>, String> {
+fn capabilities(hello: &v1::Hello) -> Result<Option<Capabilities>, HelloError> {
     let Some(declared) = &hello.capabilities else { return Ok(None) };
     let mut capabilities = Capabilities::new(&declared.features, &declared.runtime_classes);
     for dir in &hello.host_dirs {
-        let label = |text: &String| named("hello.host_dirs", text.parse::<Label>());
+        let label = |text: &String| in_field("hello.host_dirs", text.parse::<Label>());
         let namespaces = dir.namespaces.iter().map(label).collect::<Result<_, _>>()?;
         capabilities.host_dirs.get_or_insert_default().push(HostDir::new(
             label(&dir.name)?,
@@ -55,30 +77,34 @@ fn capabilities(hello: &v1::Hello) -> Result<Option<Capabilities>, String> {
 
 /// Rejects a host that would give sandboxes endpoints that nobody can dial. Release 0.1.0 accepted any host, so an
 /// agent that has joined a cluster may keep the one it has.
-pub(super) fn check_host(spec: &AgentSpec, has_joined: bool, state: &State) -> Result<(), String> {
+pub(super) fn check_host(spec: &AgentSpec, has_joined: bool, state: &State) -> Result<(), HelloError> {
     let Err(error) = spec.host.parse::<Host>() else { return Ok(()) };
     // After a restore, or on a node that is catching up, the state may lack an agent that has joined.
     if state.agent(&spec.agent_id).map_or(has_joined, |recorded| recorded.spec.host == spec.host) {
         return Ok(());
     }
-    Err(format!("hello.host: {error}; set the agent's --host to a host name or an IP address"))
+    Err(HelloError(format!("hello.host: {error}; set the agent's --host to a host name or an IP address")))
 }
 
 /// An agent that lists no network modes supports only the host network.
-fn networks(hello: &v1::Hello) -> Result<Vec<NetworkMode>, String> {
+fn networks(hello: &v1::Hello) -> Result<Vec<NetworkMode>, HelloError> {
     if hello.networks.is_empty() {
         return Ok(vec![NetworkMode::Host]);
     }
     // Modes that this version does not know are never requested, so they are ignored.
     let known: Vec<_> = hello.networks().filter_map(mode_of).collect();
-    if known.is_empty() { Err("hello.networks: contains no known network".to_owned()) } else { Ok(known) }
+    if known.is_empty() {
+        Err(HelloError("hello.networks: contains no known network".to_owned()))
+    } else {
+        Ok(known)
+    }
 }
 
-fn port_range(wire: Option<v1::PortRange>) -> Result<PortRange, String> {
+fn port_range(wire: Option<v1::PortRange>) -> Result<PortRange, HelloError> {
     let Some(v1::PortRange { first, last }) = wire else { return Ok(PortRange::default()) };
     match (u16::try_from(first), u16::try_from(last)) {
         (Ok(first), Ok(last)) => Ok(PortRange { first, last }),
-        _ => Err(format!("hello.port_range: {first} to {last} is not a valid port range")),
+        _ => Err(HelloError(format!("hello.port_range: {first} to {last} is not a valid port range"))),
     }
 }
 
@@ -95,7 +121,7 @@ mod tests {
         let valid = AgentSpec::clone(&world.state.agent(&agent()).unwrap().spec);
         let invalid =
             AgentSpec { host: "worker:80".into(), agent_id: "a2".parse().unwrap(), ..valid.clone() };
-        assert!(check_host(&invalid, false, &world.state).unwrap_err().contains("must not have a port"));
+        assert!(check_host(&invalid, false, &world.state).unwrap_err().0.contains("must not have a port"));
         assert_eq!(check_host(&invalid, true, &world.state), Ok(()));
         world.run(Command::RegisterAgent(Box::new(invalid.clone())), Actor::Agent(invalid.agent_id.clone()));
         assert_eq!(check_host(&invalid, true, &world.state), Ok(()));

@@ -17,9 +17,9 @@ pub fn follow(
         while let Some(Ok(())) = stop.run_until_cancelled(memberships.changed()).await {
             let changed = addresses(&memberships.borrow_and_update());
             sender.send_if_modified(|known| {
-                let news = *known != changed;
+                let is_modified = *known != changed;
                 *known = changed;
-                news
+                is_modified
             });
         }
     };

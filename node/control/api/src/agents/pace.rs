@@ -4,7 +4,7 @@ use std::time::Duration;
 
 /// The total heartbeat rate above which a node lengthens the interval. A heartbeat and its acknowledgement
 /// cost a leader about 40 µs, so this rate takes a tenth of a CPU.
-const HEARTBEATS_A_SECOND: usize = 2_500;
+const HEARTBEATS_PER_SECOND: usize = 2_500;
 /// The minimum number of missed heartbeats before an agent is lost, for any fleet size.
 const MISSED: u32 = 3;
 /// The maximum interval. The shortest lease ends 4.4 s after the last heartbeat acknowledged before it began.
@@ -16,13 +16,13 @@ const LATE: Duration = Duration::from_millis(100);
 
 /// The heartbeat interval for a fleet of this size.
 pub(super) fn pace(agents: usize, lost_after: Duration) -> Duration {
-    let seconds = agents.div_ceil(HEARTBEATS_A_SECOND);
+    let seconds = agents.div_ceil(HEARTBEATS_PER_SECOND);
     Duration::from_secs(seconds as u64).min(lost_after / MISSED).min(LONGEST).max(SHORTEST)
 }
 
 /// Whether to send an agent the new interval. Small changes are ignored, so that one flapping agent does not
 /// cause updates to thousands.
-pub(super) fn is_news(sent: Duration, pace: Duration) -> bool {
+pub(super) fn is_worth_sending(sent: Duration, pace: Duration) -> bool {
     pace > sent || pace * 2 <= sent
 }
 
@@ -37,7 +37,7 @@ pub(super) fn session_timeout(lost_after: Duration) -> Duration {
 }
 
 /// When to next check a session that has been silent for `silent`, unless a heartbeat arrives first.
-pub(super) fn next_look(pace: Duration, silent: Duration, lost_after: Duration) -> Duration {
+pub(super) fn next_check(pace: Duration, silent: Duration, lost_after: Duration) -> Duration {
     let late = pace + LATE;
     if silent < pace { late } else { late.min(session_timeout(lost_after).saturating_sub(silent)) }
 }
@@ -51,7 +51,7 @@ mod tests {
         for (pace, lost_after) in [(1, 2), (1, 3), (2, 6), (1, 10), (3, 10)] {
             let [pace, lost_after, mut silent] = [pace, lost_after, 0].map(Duration::from_secs);
             while silent < session_timeout(lost_after) {
-                let pause = next_look(pace, silent, lost_after);
+                let pause = next_check(pace, silent, lost_after);
                 assert!(!pause.is_zero(), "the session would spin");
                 silent += pause;
             }
@@ -74,8 +74,8 @@ mod tests {
     #[test]
     fn the_pace_does_not_flap_at_a_boundary() {
         let [one, two, three] = [1, 2, 3].map(Duration::from_secs);
-        assert!(is_news(one, two) && !is_news(two, two));
-        assert!(!is_news(three, two), "they are heard of often enough");
-        assert!(is_news(two, one));
+        assert!(is_worth_sending(one, two) && !is_worth_sending(two, two));
+        assert!(!is_worth_sending(three, two), "they are heard of often enough");
+        assert!(is_worth_sending(two, one));
     }
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use sandkeeper_control_consensus::replica::Replica;
 use sandkeeper_control_leader::sessions::Session;
-use sandkeeper_control_leader::wire::cluster_image;
+use sandkeeper_control_wire::cluster_image;
 use sandkeeper_proto::v1::{self, server_message};
 use sandkeeper_statemachine::{ClusterImage, Shape, State};
 use tokio::sync::watch;
@@ -36,7 +36,11 @@ pub fn follow(
             let Some(state) = state else { continue };
             seen = state.template_images_stamp();
             let newest = newest(&state);
-            sender.send_if_modified(|known| std::mem::replace(known, newest) != *known);
+            sender.send_if_modified(|known| {
+                let is_modified = *known != newest;
+                *known = newest;
+                is_modified
+            });
         }
     };
     (images, task)

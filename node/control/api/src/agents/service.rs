@@ -20,13 +20,13 @@ use tracing::info;
 use uuid::Uuid;
 
 use super::gate::AgentGate;
-use super::goodbye::{farewell, not_yet};
+use super::goodbye::{goodbye_with_delay, not_yet};
 use super::hello::{agent_spec, check_host};
 use super::{claims, session};
 use crate::access::Caller;
 
 /// The timeout for an agent's hello, and for the creation of a new cluster.
-const HELLO: Duration = Duration::from_secs(10);
+const HELLO_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Which cluster an agent belongs to.
 enum Belonging {
@@ -59,12 +59,10 @@ fn belonging(cluster: &Cluster, theirs: &str) -> Belonging {
 
 type Outbound = BoxStream<'static, Result<v1::ServerMessage, Status>>;
 
-async fn hello_of(inbound: &mut Streaming<v1::AgentMessage>) -> Result<v1::Hello, Status> {
-    let message = timeout(HELLO, inbound.message()).await;
-    match message
-        .map_err(|_| Status::deadline_exceeded("timed out waiting for the agent's hello"))??
-        .and_then(|message| message.body)
-    {
+async fn read_hello(inbound: &mut Streaming<v1::AgentMessage>) -> Result<v1::Hello, Status> {
+    let timed_out = |_| Status::deadline_exceeded("timed out waiting for the agent's hello");
+    let message = timeout(HELLO_TIMEOUT, inbound.message()).await.map_err(timed_out)??;
+    match message.and_then(|message| message.body) {
         Some(v1::agent_message::Body::Hello(hello)) => Ok(hello),
         _ => Err(Status::invalid_argument("the first message of a session must be a hello")),
     }
@@ -78,13 +76,16 @@ fn send_first(outbox: &mpsc::Sender<Result<v1::ServerMessage, Status>>, message:
 impl AgentGate {
     /// The cluster, which may be about to be created.
     async fn cluster(&self) -> Result<Cluster, Status> {
-        let view = self.replica.wait_for(Instant::now() + HELLO, |view| view.state.cluster().is_some()).await;
+        let view = self
+            .replica
+            .wait_for(Instant::now() + HELLO_TIMEOUT, |view| view.state.cluster().is_some())
+            .await;
         let cluster = view.ok().and_then(|view| view.state.cluster());
         cluster.ok_or_else(|| Status::unavailable("the cluster has not been created yet: try again"))
     }
 
     /// The response to the hello of an agent of the cluster `theirs`, and whether it begins a session.
-    fn answer(
+    fn reply_to_hello(
         &self,
         cluster: &Cluster,
         spec: &AgentSpec,
@@ -107,7 +108,7 @@ impl AgentGate {
                 Some(retry_after_millis) => {
                     self.sessions.heard(spec);
                     let reason = "too many agents are connecting to this node at once";
-                    (farewell(reason, retry_after_millis, false), false)
+                    (goodbye_with_delay(reason, retry_after_millis, false), false)
                 }
             },
             // The agent switches to this cluster and reconnects.
@@ -131,20 +132,19 @@ impl AgentService for AgentGate {
     ) -> Result<Response<Outbound>, Status> {
         let remote = request.extensions().get::<ConnectionInfo>().and_then(|connection| connection.remote);
         let peer = remote.map_or_else(|| "unknown".to_owned(), |address| address.to_string());
-        let caller = Caller::of(&request);
+        let caller = Caller::from_request(&request);
         let mut inbound = request.into_inner();
-        let hello = hello_of(&mut inbound).await?;
-        let spec = agent_spec(&hello).map_err(Status::invalid_argument)?;
+        let hello = read_hello(&mut inbound).await?;
+        let spec = agent_spec(&hello)?;
         let certified = claims::check(&caller, &spec.agent_id)?;
         let cluster = self.cluster().await?;
-        check_host(&spec, !hello.cluster_id.is_empty(), &self.replica.view().state)
-            .map_err(Status::invalid_argument)?;
+        check_host(&spec, !hello.cluster_id.is_empty(), &self.replica.view().state)?;
         let (outbox, receiver) = mpsc::channel(OUTBOX);
         let outbound = ReceiverStream::new(receiver).boxed();
         let connection_id = format!("{}-{}", spec.agent_id, peer.replace(['.', ':'], "-"));
-        let (answer, stays) = self.answer(&cluster, &spec, &hello.cluster_id, &connection_id);
-        send_first(&outbox, answer);
-        if !stays {
+        let (reply, begins_session) = self.reply_to_hello(&cluster, &spec, &hello.cluster_id, &connection_id);
+        send_first(&outbox, reply);
+        if !begins_session {
             return Ok(Response::new(outbound));
         }
         let session = Arc::new(Session {
@@ -185,13 +185,12 @@ impl AgentService for AgentGate {
         &self,
         request: Request<Streaming<v1::TunnelUp>>,
     ) -> Result<Response<Self::TunnelStream>, Status> {
-        let caller = Caller::of(&request);
+        let caller = Caller::from_request(&request);
         let mut inbound = request.into_inner();
-        let first = timeout(HELLO, inbound.message()).await;
-        let Ok(Some(first)) = first.map_err(|_| {
-            Status::deadline_exceeded("timed out waiting for the first message of the tunnel")
-        })?
-        else {
+        let timed_out =
+            |_| Status::deadline_exceeded("timed out waiting for the first message of the tunnel");
+        let received = timeout(HELLO_TIMEOUT, inbound.message()).await.map_err(timed_out)?;
+        let Ok(Some(first)) = received else {
             return Err(Status::invalid_argument("the first message of a tunnel must contain the tunnel id"));
         };
         let may_join = |agent: &AgentId, certified| claims::may_join(&caller, agent, certified);

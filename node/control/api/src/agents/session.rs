@@ -9,15 +9,15 @@ use sandkeeper_control_leader::applier::{Verdict, Worker};
 use sandkeeper_control_leader::decider::{ReporterId, StoreReport};
 use sandkeeper_control_leader::sessions::Session;
 use sandkeeper_failpoints::{Bug, planted};
-use sandkeeper_proto::text::shorten;
 use sandkeeper_proto::v1::{self, agent_message, server_message};
+use sandkeeper_redaction::text::shorten;
 use tokio::sync::watch;
 use tokio::time::{MissedTickBehavior, interval};
 use tonic::{Status, Streaming};
 use tracing::{debug, info, warn};
 
 use super::gate::AgentGate;
-use super::goodbye::{farewell, goodbye, older_ledger, superseded};
+use super::goodbye::{goodbye, goodbye_with_delay, older_ledger, superseded};
 use super::{egress_audit, pace, prefetch};
 
 /// The most trusted roots that are kept for an agent.
@@ -49,14 +49,14 @@ pub(super) async fn run(session: Arc<Session>, mut inbound: Streaming<v1::AgentM
     // Create these once, because each wait registers in a list that all sessions share.
     let mut stopped = pin!(gate.stop.cancelled());
     let mut ended = pin!(session.ended.cancelled());
-    let farewell = loop {
+    let last_message = loop {
         if leading.leads.has_changed().is_err() {
             break None;
         }
         let waits_for_outbox =
-            leading.worker(&session, &gate).is_some_and(|worker| worker.waits_for_outbox());
+            leading.refresh_worker(&session, &gate).is_some_and(|worker| worker.waits_for_outbox());
         // Check on each heartbeat, and on a timer only without one: wakeups are most of an idle session's cost.
-        let mut look_is_due = false;
+        let mut check_is_due = false;
         tokio::select! {
             () = &mut stopped => break Some(goodbye("this control node is shutting down", false)),
             () = &mut ended => break Some(superseded("a newer session of this agent has taken over")),
@@ -65,8 +65,8 @@ pub(super) async fn run(session: Arc<Session>, mut inbound: Streaming<v1::AgentM
                 Ok(Some(_)) if session.outbox.is_closed() => break None,
                 Ok(Some(message)) => {
                     session.hear();
-                    look_is_due = matches!(message.body, Some(agent_message::Body::Heartbeat(_)));
-                    hear(message, &session, leading.worker(&session, &gate), &gate, &mut reported_images);
+                    check_is_due = matches!(message.body, Some(agent_message::Body::Heartbeat(_)));
+                    handle_message(message, &session, leading.refresh_worker(&session, &gate), &gate, &mut reported_images);
                 }
                 Ok(None) => break None,
                 Err(status) => {
@@ -84,7 +84,7 @@ pub(super) async fn run(session: Arc<Session>, mut inbound: Streaming<v1::AgentM
                 prefetch::send(&session, &template_images.borrow_and_update(), &mut prefetched);
             }
             marked = session.dirty.take() => {
-                if let Some(worker) = leading.worker(&session, &gate) {
+                if let Some(worker) = leading.refresh_worker(&session, &gate) {
                     worker.look_at(marked, &gate.replica);
                 }
             }
@@ -93,7 +93,7 @@ pub(super) async fn run(session: Arc<Session>, mut inbound: Streaming<v1::AgentM
                     break None;
                 }
                 drop(permit);
-                if let Some(worker) = leading.worker(&session, &gate) {
+                if let Some(worker) = leading.refresh_worker(&session, &gate) {
                     worker.go_on(&gate.replica);
                 }
             }
@@ -107,27 +107,28 @@ pub(super) async fn run(session: Arc<Session>, mut inbound: Streaming<v1::AgentM
                 // Close the session before the agent counts as lost, even if TCP still looks alive.
                 if session.last_heard().elapsed() >= pace::session_timeout(gate.lost_after) {
                     // The agent may reconnect at once, because this machine may have caused the silence.
-                    break Some(farewell("no message from the agent within the timeout", 0, false));
+                    break Some(goodbye_with_delay("no message from the agent within the timeout", 0, false));
                 }
-                look_is_due = true;
+                check_is_due = true;
             }
         }
-        if look_is_due {
-            if is_late != pace::is_late(sent_pace, session.last_heard().elapsed()) {
-                is_late = !is_late;
+        if check_is_due {
+            let is_late_now = pace::is_late(sent_pace, session.last_heard().elapsed());
+            if is_late != is_late_now {
+                is_late = is_late_now;
                 gate.knowledge.set_late(&session.spec.agent_id, reporter(&session), is_late);
             }
-            if let Some(worker) = leading.worker(&session, &gate) {
+            if let Some(worker) = leading.refresh_worker(&session, &gate) {
                 worker.look_after(&gate.replica);
             }
             let agents = gate.sessions.count();
             let pace = pace::pace(agents, gate.lost_after);
-            if pace::is_news(sent_pace, pace) || spares(agents) != sent_spares {
+            if pace::is_worth_sending(sent_pace, pace) || spares(agents) != sent_spares {
                 sent_pace = pace;
                 sent_spares = spares(agents);
                 send_members(&session, members.borrow().clone(), sent_pace, sent_spares);
             }
-            ticks.reset_after(pace::next_look(sent_pace, session.last_heard().elapsed(), gate.lost_after));
+            ticks.reset_after(pace::next_check(sent_pace, session.last_heard().elapsed(), gate.lost_after));
         }
     };
     info!(agent = %session.spec.agent_id, connection = %session.connection_id, "agent session ended");
@@ -136,9 +137,9 @@ pub(super) async fn run(session: Arc<Session>, mut inbound: Streaming<v1::AgentM
     if !reported_images.is_empty() {
         gate.knowledge.forget_images(&session.spec.agent_id, reporter(&session));
     }
-    if let Some(farewell) = farewell {
+    if let Some(last_message) = last_message {
         // If the outbox is full, the agent only sees the stream end.
-        let _ = session.outbox.try_send(Ok(farewell));
+        let _ = session.outbox.try_send(Ok(last_message));
         let _ = session
             .outbox
             .try_send(Err(Status::unavailable("the session was closed; the goodbye message has the reason")));
@@ -184,8 +185,8 @@ struct Leading {
 }
 
 impl Leading {
-    /// The worker for the term in which this node leads; none while it does not.
-    fn worker(&mut self, session: &Arc<Session>, gate: &AgentGate) -> Option<&mut Worker> {
+    /// Replaces the worker if the leadership has changed, and returns it. There is none while this node does not lead.
+    fn refresh_worker(&mut self, session: &Arc<Session>, gate: &AgentGate) -> Option<&mut Worker> {
         if self.leads.has_changed().unwrap_or(true) {
             self.replace_worker(session, gate);
         }
@@ -221,7 +222,7 @@ fn reporter(session: &Session) -> ReporterId {
     (session.spec.incarnation.start, session.number)
 }
 
-fn hear(
+fn handle_message(
     message: v1::AgentMessage,
     session: &Session,
     worker: Option<&mut Worker>,

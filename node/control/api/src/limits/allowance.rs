@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use futures::stream::BoxStream;
 use futures::{Stream, StreamExt};
-use sandkeeper_control_consensus::config::UserLimits;
-use sandkeeper_control_consensus::metrics::{Metrics, OneLabel};
 use sandkeeper_control_ingress::bounds::exhausted;
+use sandkeeper_control_metrics::{Metrics, OneLabel};
+use sandkeeper_control_settings::UserLimits;
 use sandkeeper_proto::Reason;
 use sandkeeper_proto::rpc::Limit;
 use sandkeeper_statemachine::limits::MAX_BATCH_CREATES;
@@ -100,6 +100,7 @@ impl Allowance {
         }?;
         match limit {
             Limit::Create => lane.rate.take(1).map_err(Exceeded::CreateRate),
+            // The size of a batch is not known yet. Its handler pays through `CreateRate::take`.
             Limit::Batch => lane.rate.take(0).map_err(Exceeded::CreateRate),
             _ => lane.rate.take(1).map_err(Exceeded::RequestRate),
         }?;
@@ -152,7 +153,7 @@ impl Allowance {
 pub(crate) struct CreateRate(pub(super) Option<Arc<Allowance>>);
 
 impl CreateRate {
-    pub(crate) fn of<T>(request: &Request<T>) -> Self {
+    pub(crate) fn from_request<T>(request: &Request<T>) -> Self {
         request.extensions().get().cloned().unwrap_or_default()
     }
 

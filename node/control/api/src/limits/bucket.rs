@@ -27,7 +27,8 @@ impl Bucket {
     /// # Errors
     /// The time until it has one.
     pub(super) fn take(&self, tokens: u32) -> Result<(), Duration> {
-        let (now, mut full_at) = (Instant::now(), self.full_at.lock());
+        let now = Instant::now();
+        let mut full_at = self.full_at.lock();
         let wait = (*full_at + self.interval).saturating_duration_since(now + BURST);
         if !wait.is_zero() {
             return Err(wait);

@@ -17,10 +17,10 @@ use std::time::Duration;
 use axum::http::{Request, Response};
 use futures::future::{BoxFuture, Either, FutureExt, TryFutureExt, ready};
 use http_body_util::BodyExt;
-use sandkeeper_control_consensus::config::{Reloadable, UserLimits};
-use sandkeeper_control_consensus::metrics::{Metrics, OneLabel};
 use sandkeeper_control_ingress::bounds;
 use sandkeeper_control_ingress::rpcs;
+use sandkeeper_control_metrics::{Metrics, OneLabel};
+use sandkeeper_control_settings::{Reloadable, UserLimits};
 use sandkeeper_proto::Reason;
 use sandkeeper_proto::rpc::Limit;
 use sandkeeper_statemachine::Label;
@@ -49,7 +49,10 @@ const MAX_TRUSTED_CONNECTIONS: usize = 65_536;
 const RAISE_FILES: &str = "raise the open file limit (ulimit -n) on the control node";
 
 /// Counts a call against its principal, and against its namespace's share.
-type Admitted = (OwnedSemaphorePermit, Option<Permit>);
+struct Admitted {
+    _principal: OwnedSemaphorePermit,
+    _namespace: Option<Permit>,
+}
 
 /// The layer that applies the limits.
 #[derive(Clone)]
@@ -91,7 +94,7 @@ impl Limits {
         let limited = match request.extensions().get() {
             None | Some(Caller::Anonymous) if rpcs::is_public(path) => {
                 let permit = self.0.standard_calls.take().ok_or_else(|| self.reject_standard_call())?;
-                return Ok(Some((permit, None)));
+                return Ok(Some(Admitted { _principal: permit, _namespace: None }));
             }
             // Without credentials these calls fail, so they earn their connection no trust.
             None | Some(Caller::Anonymous) if path.starts_with("/sandkeeper.v1.CertificateService/") => {
@@ -120,7 +123,9 @@ impl Limits {
             }
             _ => allowance.admit(limit).map_err(|exceeded| allowance.reject(exceeded)),
         };
-        let permit = own.and_then(|own| Ok((own, self.take_share(&claim, limit)?))).map_err(|status| {
+        let admitted =
+            own.and_then(|own| Ok(Admitted { _principal: own, _namespace: self.take_share(&claim, limit)? }));
+        let permit = admitted.map_err(|status| {
             let delayed = allowance.delayed_rejections.take();
             async move {
                 if delayed.is_some() {
@@ -147,7 +152,7 @@ impl Limits {
         })
     }
 
-    /// For this reason, clients try each other node once.
+    /// A client that gets `TOO_MANY_STREAMS` tries each other node once.
     fn reject_connection(&self, message: String) -> tonic::Status {
         self.0.metrics.limited_calls.get_or_create(&OneLabel { name: "limit", value: "connections" }).inc();
         bounds::exhausted(Reason::TooManyStreams, message, Duration::from_secs(1))

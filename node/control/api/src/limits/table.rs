@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use sandkeeper_control_consensus::config::{Reloadable, UserLimits};
-use sandkeeper_control_consensus::metrics::Metrics;
+use sandkeeper_control_metrics::Metrics;
+use sandkeeper_control_settings::{Reloadable, UserLimits};
 use sandkeeper_statemachine::{Credential, Label, Principal, Role};
 use tokio::time::Instant;
 

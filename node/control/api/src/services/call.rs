@@ -45,7 +45,7 @@ impl Call {
     ///
     /// # Errors
     /// INVALID_ARGUMENT if the metadata is malformed.
-    pub(crate) fn of<T>(request: &Request<T>, default: Duration) -> Result<Self, tonic::Status> {
+    pub(crate) fn from_request<T>(request: &Request<T>, default: Duration) -> Result<Self, tonic::Status> {
         let timeout = match request.metadata().get("grpc-timeout") {
             Some(value) => value
                 .to_str()
@@ -59,7 +59,7 @@ impl Call {
         let mark = request.metadata().get(FORWARDED_KEY);
         let forwarded = mark.is_some();
         let forwarded_for_user = mark.is_some_and(|mark| mark != FOR_OPERATOR);
-        let actor = if let Caller::Client(principal) = Caller::of(request) {
+        let actor = if let Caller::Client(principal) = Caller::from_request(request) {
             Actor::Principal(principal)
         } else {
             let remote =
@@ -125,7 +125,7 @@ mod tests {
             if let Some(timeout) = timeout {
                 request.metadata_mut().insert("grpc-timeout", timeout.parse().unwrap());
             }
-            Call::of(&request, DEFAULT_DEADLINE).unwrap().deadline - Instant::now()
+            Call::from_request(&request, DEFAULT_DEADLINE).unwrap().deadline - Instant::now()
         };
         assert!(within(None) <= DEFAULT_DEADLINE);
         assert!(within(Some("99999999H")) <= MAX_DEADLINE);
@@ -139,13 +139,13 @@ mod tests {
             let mut request = Request::new(());
             let value = tonic::metadata::MetadataValue::try_from(value).unwrap();
             request.metadata_mut().insert(ACTOR_KEY, value);
-            Call::of(&request, DEFAULT_DEADLINE).map(|call| call.actor)
+            Call::from_request(&request, DEFAULT_DEADLINE).map(|call| call.actor)
         };
         assert_eq!(actor(b"alice@example.com").unwrap(), Actor::Client("alice@example.com".into()));
         assert!(actor(&[b'a'; 129]).is_err());
         assert!(actor(b"").is_err());
         assert!(actor("ü".as_bytes()).is_err());
-        let unnamed = Call::of(&Request::new(()), DEFAULT_DEADLINE).unwrap();
+        let unnamed = Call::from_request(&Request::new(()), DEFAULT_DEADLINE).unwrap();
         assert_eq!(unnamed.actor, Actor::Client("unknown".into()));
     }
 
@@ -157,7 +157,7 @@ mod tests {
             let accepted = ["grpc-timeout", ACTOR_KEY].map(|key| {
                 let mut request = Request::new(());
                 request.metadata_mut().insert(key, value.clone());
-                let call = Call::of(&request, DEFAULT_DEADLINE);
+                let call = Call::from_request(&request, DEFAULT_DEADLINE);
                 call.inspect(|call| assert!(call.deadline <= Instant::now() + MAX_DEADLINE)).is_ok()
             });
             accepted.contains(&true)

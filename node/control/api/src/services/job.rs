@@ -14,7 +14,8 @@ use tonic::{Request, Response, Status};
 
 use super::call::{Call, DEFAULT_DEADLINE, DEFAULT_LONG_DEADLINE};
 use super::convert::{Fields, job as convert};
-use super::status::{Answer, fault, rejected};
+use super::scope::Confined;
+use super::status::{RpcResult, fault, rejected};
 use super::{Api, Read};
 use crate::access::audit;
 
@@ -50,8 +51,8 @@ impl Api {
 
 #[sandkeeper_macros::service]
 impl JobService for Api {
-    async fn submit_job(&self, request: Request<v1::SubmitJobRequest>) -> Answer<v1::SubmitJobResponse> {
-        let (call, mut wire) = Call::confined(request, DEFAULT_DEADLINE)?;
+    async fn submit_job(&self, request: Request<v1::SubmitJobRequest>) -> RpcResult<v1::SubmitJobResponse> {
+        let Confined { call, mut wire } = Call::confined(request, DEFAULT_DEADLINE)?;
         audit::note(|subject| subject.namespace(&wire.namespace));
         // An older leader would send a link to the agent without its data.
         if let Some(field) = wire.task.as_ref().and_then(v1::JobTask::rule_field)
@@ -78,8 +79,8 @@ impl JobService for Api {
         }))
     }
 
-    async fn get_job(&self, request: Request<v1::GetJobRequest>) -> Answer<v1::GetJobResponse> {
-        let call = Call::of(
+    async fn get_job(&self, request: Request<v1::GetJobRequest>) -> RpcResult<v1::GetJobResponse> {
+        let call = Call::from_request(
             &request,
             if request.get_ref().wait { DEFAULT_LONG_DEADLINE } else { DEFAULT_DEADLINE },
         )?;
@@ -102,8 +103,8 @@ impl JobService for Api {
         Ok(Response::new(v1::GetJobResponse { header: Some(self.header(&read)), job }))
     }
 
-    async fn list_jobs(&self, request: Request<v1::ListJobsRequest>) -> Answer<v1::ListJobsResponse> {
-        let (call, wire) = Call::confined(request, DEFAULT_DEADLINE)?;
+    async fn list_jobs(&self, request: Request<v1::ListJobsRequest>) -> RpcResult<v1::ListJobsResponse> {
+        let Confined { call, wire } = Call::confined(request, DEFAULT_DEADLINE)?;
         let mut fields = Fields::default();
         let namespace: Option<Label> = fields.optional("namespace", &wire.namespace);
         fields.require(wire.limit <= MAX_LISTED, "limit", format!("must be at most {MAX_LISTED}"));
@@ -134,16 +135,16 @@ impl JobService for Api {
         list.await.map(Response::new).map_err(|_| fault("cannot list jobs"))
     }
 
-    async fn delete_job(&self, request: Request<v1::DeleteJobRequest>) -> Answer<v1::DeleteJobResponse> {
-        let header = Some(self.delete(self.command(request, convert::delete)?).await?);
+    async fn delete_job(&self, request: Request<v1::DeleteJobRequest>) -> RpcResult<v1::DeleteJobResponse> {
+        let header = Some(self.delete(self.decode(request, convert::delete)?).await?);
         Ok(Response::new(v1::DeleteJobResponse { header }))
     }
 
     async fn list_job_callbacks(
         &self,
         request: Request<v1::ListJobCallbacksRequest>,
-    ) -> Answer<v1::ListJobCallbacksResponse> {
-        let call = Call::of(&request, DEFAULT_DEADLINE)?;
+    ) -> RpcResult<v1::ListJobCallbacksResponse> {
+        let call = Call::from_request(&request, DEFAULT_DEADLINE)?;
         let mut fields = Fields::default();
         let after: Option<SandboxId> = fields.optional("page_token", &request.get_ref().page_token);
         fields.done().map_err(rejected)?;
@@ -167,8 +168,8 @@ impl JobService for Api {
     async fn claim_job_callback(
         &self,
         request: Request<v1::ClaimJobCallbackRequest>,
-    ) -> Answer<v1::ClaimJobCallbackResponse> {
-        let call = Call::of(&request, DEFAULT_DEADLINE)?;
+    ) -> RpcResult<v1::ClaimJobCallbackResponse> {
+        let call = Call::from_request(&request, DEFAULT_DEADLINE)?;
         let wire = request.into_inner();
         let id = convert::job_id(&wire.job_id).map_err(rejected)?;
         let holder = wire.holder;
@@ -181,8 +182,8 @@ impl JobService for Api {
     async fn finish_job_callback(
         &self,
         request: Request<v1::FinishJobCallbackRequest>,
-    ) -> Answer<v1::FinishJobCallbackResponse> {
-        let call = Call::of(&request, DEFAULT_DEADLINE)?;
+    ) -> RpcResult<v1::FinishJobCallbackResponse> {
+        let call = Call::from_request(&request, DEFAULT_DEADLINE)?;
         let id = convert::job_id(&request.get_ref().job_id).map_err(rejected)?;
         let read = self.change_callback(call, JobCommand::FinishCallback(id)).await?;
         Ok(Response::new(v1::FinishJobCallbackResponse { header: Some(self.header(&read)) }))
@@ -191,8 +192,8 @@ impl JobService for Api {
     async fn get_job_queue(
         &self,
         request: Request<v1::GetJobQueueRequest>,
-    ) -> Answer<v1::GetJobQueueResponse> {
-        let (call, wire) = Call::confined(request, DEFAULT_DEADLINE)?;
+    ) -> RpcResult<v1::GetJobQueueResponse> {
+        let Confined { call, wire } = Call::confined(request, DEFAULT_DEADLINE)?;
         let mut fields = Fields::default();
         let namespace: Option<Label> = fields.optional("namespace", &wire.namespace);
         let pool = fields.label_or_default("pool", &wire.pool);

@@ -4,6 +4,7 @@
 //! | --- | --- |
 //! | `convert` | wire types to core types and back: the only place where both are known |
 //! | `status`, `call`, `oversized` | errors as gRPC statuses; deadlines and actors |
+//! | `submit` | decoding and submitting a command, in the ways that several services share |
 //! | `scope`, `seal` | confining a caller to its namespace; encrypting a request's secrets |
 //! | `sandbox`, `template`, `job`, `volume`, `event`, `fleet`, `cluster` | the service of that name |
 //! | `catalog` | blobs, cluster images and builds |
@@ -37,6 +38,7 @@ mod scope;
 mod seal;
 mod serve;
 pub mod status;
+mod submit;
 mod task;
 mod template;
 #[cfg(test)]
@@ -56,14 +58,14 @@ pub use sandbox::create_stream::MAX_CREATE_STREAMS;
 pub use sandbox::list::PeerPages;
 use sandbox::pages::Pages;
 use sandkeeper_control_consensus::clock::Clocks;
-use sandkeeper_control_consensus::config::{BackupSchedule, Reloadable, UserLimits};
-use sandkeeper_control_consensus::metrics::{CommandLabels, Metrics};
 use sandkeeper_control_consensus::raft::RaftNode;
 use sandkeeper_control_ingress::pacing::Pacer;
 use sandkeeper_control_leader::commands::{Commands, SubmitError};
 use sandkeeper_control_leader::secrets::Secrets;
 use sandkeeper_control_leader::sessions::Sessions;
 use sandkeeper_control_leader::waiters::Waiters;
+use sandkeeper_control_metrics::{CommandLabels, Metrics};
+use sandkeeper_control_settings::{BackupSchedule, Reloadable, UserLimits};
 use sandkeeper_failpoints::{Bug, planted};
 use sandkeeper_proto::v1;
 use sandkeeper_statemachine::{
@@ -90,7 +92,7 @@ pub use crate::access::{ACTING_NAMESPACE_KEY, ACTOR_KEY, MAX_ACTOR_BYTES};
 const WITHOUT_LEADER: Duration = Duration::from_secs(5);
 
 /// The interval for dropping the states of abandoned lists.
-const SWEEP: Duration = Duration::from_secs(10);
+const SWEEP_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The client-facing services of a node. Cheap to clone.
 #[derive(Clone)]
@@ -197,7 +199,7 @@ impl Api {
         let mut view = if wanted.linearizable && !planted(Bug::ReadWithoutReadIndex) {
             let leader_deadline = deadline.min(Instant::now() + WITHOUT_LEADER);
             let read = self.unless_stopped(raft.read_index(leader_deadline)).await?;
-            read.map_err(|error| status::read(&error, &self.knows()))?
+            read.map_err(|error| status::read(&error, &self.describe_view()))?
         } else if let Some(why) = raft.lacks_state() {
             return Err(status::unavailable(why));
         } else {
@@ -212,7 +214,7 @@ impl Api {
     }
 
     /// Describes this node's view of the cluster, for error messages.
-    fn knows(&self) -> String {
+    fn describe_view(&self) -> String {
         let status = self.parts().raft.status();
         let leader =
             self.parts().raft.leader().map_or_else(|| "unknown".to_owned(), |(_, member)| member.name);
@@ -245,7 +247,7 @@ impl Api {
         let id = request.id.as_ref().map(|caller| caller.id.clone());
         let deadline = deadline.min(Instant::now() + DEFAULT_DEADLINE);
         let kind = kind_of(&request.command);
-        let scope = Scope::of(&request.actor);
+        let scope = Scope::for_actor(&request.actor);
         let began = Instant::now();
         let outcome = self.parts().commands.submit(request, deadline).await;
         if let Ok(outcome) = &outcome {
@@ -260,7 +262,7 @@ impl Api {
                 scope.redact_rejection(rejection);
             }
             if self.parts().stop.is_cancelled() {
-                return status::stops().of_request(id.as_ref()).status();
+                return status::shutdown_problem().with_request_id(id.as_ref()).status();
             }
             status::submit(&error, id.as_ref())
         })
@@ -301,7 +303,7 @@ impl Api {
 
     /// Drops the states of abandoned lists until the node stops.
     async fn sweep(self) {
-        let mut ticks = interval(SWEEP);
+        let mut ticks = interval(SWEEP_INTERVAL);
         while self.parts().stop.run_until_cancelled(ticks.tick()).await.is_some() {
             self.inner.pages.sweep(Instant::now());
         }

@@ -8,8 +8,10 @@ use sandkeeper_statemachine::{Rejection, State, TEAMS_SINCE};
 use tonic::{Request, Response, Status};
 
 use super::call::{Call, DEFAULT_DEADLINE};
+use super::convert::Page;
 use super::convert::namespace as convert;
-use super::status::{Answer, fault, rejected};
+use super::scope::Confined;
+use super::status::{RpcResult, fault, rejected};
 use super::{Api, Read};
 
 impl Read {
@@ -29,12 +31,12 @@ impl NamespaceService for Api {
     async fn list_namespaces(
         &self,
         request: Request<v1::ListNamespacesRequest>,
-    ) -> Answer<v1::ListNamespacesResponse> {
-        let call = Call::of(&request, DEFAULT_DEADLINE)?;
+    ) -> RpcResult<v1::ListNamespacesResponse> {
+        let call = Call::from_request(&request, DEFAULT_DEADLINE)?;
         let wire = request.into_inner();
         let read = self.read(wire.read, call.deadline).await?;
         let scope = call.scope();
-        let (namespaces, next_page_token) =
+        let Page { items: namespaces, next_token: next_page_token } =
             read.scan(move |state| convert::list(state, scope.namespace(), &wire.page_token)).await?;
         Ok(Response::new(v1::ListNamespacesResponse {
             header: Some(self.header(&read)),
@@ -43,8 +45,8 @@ impl NamespaceService for Api {
         }))
     }
 
-    async fn get_usage(&self, request: Request<v1::GetUsageRequest>) -> Answer<v1::GetUsageResponse> {
-        let (call, wire) = Call::confined(request, DEFAULT_DEADLINE)?;
+    async fn get_usage(&self, request: Request<v1::GetUsageRequest>) -> RpcResult<v1::GetUsageResponse> {
+        let Confined { call, wire } = Call::confined(request, DEFAULT_DEADLINE)?;
         let now = wall();
         let read = self.read(wire.read, call.deadline).await?;
         if read.state.cluster_version() < TEAMS_SINCE {

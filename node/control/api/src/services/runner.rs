@@ -11,7 +11,7 @@ use futures::stream::FuturesUnordered;
 use sandkeeper_async::Backoff;
 use sandkeeper_control_consensus::raft::while_leading;
 use sandkeeper_control_leader::sessions::Relayed;
-use sandkeeper_control_leader::wire::catalog_request;
+use sandkeeper_control_wire::catalog_request;
 use sandkeeper_proto::v1::exec_output::Output;
 use sandkeeper_proto::v1::exec_task::Task;
 use sandkeeper_proto::v1::{self, TunnelFailureKind, open_tunnel};
@@ -130,7 +130,9 @@ impl Api {
                 Err(status) if status.code() != Code::Unavailable => JobResult::failed(status.message()),
                 result => convert::result(result?.job.unwrap_or_default()),
             };
-            result.details.take_if(|_| !has_details);
+            if !has_details {
+                result.details = None;
+            }
             let command = Command::Job(Box::new(JobCommand::Finish { id: id.clone(), result }));
             Request { actor: Actor::Agent(agent), id: None, command }
         };

@@ -45,9 +45,8 @@ impl Api {
 
     pub(super) fn seal_build(&self, wire: &mut v1::StartBuildRequest) -> Result<(), Status> {
         self.check_interception(wire.sandbox.iter().chain(&wire.template_spec))?;
-        let (Some(spec), build) = (&mut wire.template_spec, wire.r#ref.get_or_insert_default()) else {
-            return Ok(());
-        };
+        let build = wire.r#ref.get_or_insert_default();
+        let Some(spec) = &mut wire.template_spec else { return Ok(()) };
         self.seal("template_spec.secret_envs", &mut spec.secret_envs, &build.namespace, &build.build_id)
     }
 

@@ -13,7 +13,8 @@ use sandkeeper_control_consensus::raft::{MembershipError, ReadError};
 use sandkeeper_control_consensus::replica::WaitError;
 use sandkeeper_control_leader::commands::SubmitError;
 use sandkeeper_proto::status::with_details;
-use sandkeeper_proto::{Reason, text, v1};
+use sandkeeper_proto::{Reason, v1};
+use sandkeeper_redaction::text;
 use sandkeeper_statemachine::{Rejection, RequestId, Revision};
 use tonic::Status;
 use tonic_types::{ErrorDetails, FieldViolation, StatusExt};
@@ -59,7 +60,7 @@ impl Problem {
 
     /// Adds the id of a request whose outcome is unknown, so that the caller can retry with it even if the
     /// server generated it. (Creates in streams are identified by their sequences.)
-    pub(crate) fn of_request(self, id: Option<&RequestId>) -> Self {
+    pub(crate) fn with_request_id(self, id: Option<&RequestId>) -> Self {
         match id {
             None | Some(RequestId::Stream { .. }) => self,
             Some(id) => self.with("request_id", id),
@@ -101,7 +102,7 @@ pub(crate) fn rejected(rejection: impl Borrow<Rejection>) -> Status {
 }
 
 /// The result of an RPC.
-pub(super) type Answer<T> = Result<tonic::Response<T>, Status>;
+pub(super) type RpcResult<T> = Result<tonic::Response<T>, Status>;
 
 /// The status for a call that the authorization layer denies.
 pub(super) fn denied(denial: &Denial) -> Status {
@@ -230,7 +231,7 @@ pub(crate) fn refusal(status: &Status) -> v1::CallRefusal {
 pub(crate) fn submit(error: &SubmitError, id: Option<&RequestId>) -> Status {
     match error {
         SubmitError::Rejected(rejection) => rejected(rejection),
-        SubmitError::Unavailable(why) => not_served(why).of_request(id).status(),
+        SubmitError::Unavailable(why) => not_served(why).with_request_id(id).status(),
         SubmitError::DiskLow(low) => {
             let mut problem = Problem::new(Reason::DiskLow, low.to_string());
             if let Some(first) = low.0.first() {
@@ -270,11 +271,11 @@ fn not_served(why: &str) -> Problem {
 
 /// This node is shutting down, so the caller should try another.
 pub(crate) fn shutting_down() -> Status {
-    stops().status()
+    shutdown_problem().status()
 }
 
-/// The same error as a builder, for a command that was in flight.
-pub(crate) fn stops() -> Problem {
+/// [`shutting_down`] as a builder, for a command that was in flight.
+pub(crate) fn shutdown_problem() -> Problem {
     Problem::new(Reason::ShuttingDown, "node is shutting down").retry_after(Duration::ZERO)
 }
 
@@ -284,10 +285,10 @@ pub(crate) fn fault(why: &str) -> Status {
     Problem::new(Reason::Fault, why).status()
 }
 
-/// The status for a failed linearizable read. `knows` describes this node's view of the cluster.
-pub(crate) fn read(error: &ReadError, knows: &str) -> Status {
+/// The status for a failed linearizable read. `view` describes this node's view of the cluster.
+pub(crate) fn read(error: &ReadError, view: &str) -> Status {
     match error {
-        ReadError::NoLeader(_) | ReadError::Behind { .. } => unavailable(&format!("{error} ({knows})")),
+        ReadError::NoLeader(_) | ReadError::Behind { .. } => unavailable(&format!("{error} ({view})")),
         ReadError::Stopped => shutting_down(),
     }
 }
@@ -300,7 +301,7 @@ pub(crate) fn wait(error: WaitError, wanted: Revision) -> Problem {
                 format!("this node is at revision {revision} and did not reach revision {wanted} in time");
             Problem::new(Reason::Behind, text).with("revision", &revision).retry_after(RETRY_WITHOUT_LEADER)
         }
-        WaitError::Stopped => stops(),
+        WaitError::Stopped => shutdown_problem(),
     }
 }
 

@@ -14,9 +14,11 @@ use tonic::{Request, Response, Status};
 
 use super::Api;
 use super::call::{Call, DEFAULT_DEADLINE, DEFAULT_LONG_DEADLINE};
+use super::convert::Page;
 use super::convert::template::{self as convert, TemplateQuery};
-use super::scope::Namespaced;
-use super::status::{Answer, Problem, fault, rejected};
+use super::scope::{Confined, Namespaced};
+use super::status::{Problem, RpcResult, fault, rejected};
+use super::submit::Submission;
 
 /// The part of a deadline that is kept for ending a rollout, if that is less than half of it.
 const END_OF_ROLLOUT: Duration = Duration::from_secs(3);
@@ -54,6 +56,7 @@ impl Api {
             let pool = state.pool_status(now, state.now(wall())).still_rolling_out();
             return Ok(Outcome::Template { pool: Box::new(pool), template });
         }
+        // An update that changes nothing ends the rollout, and gives up the outdated instances.
         let action = TemplateAction::Update {
             expected_revision: None,
             spec: None,
@@ -88,8 +91,8 @@ impl TemplateService for Api {
     async fn create_template(
         &self,
         request: Request<v1::CreateTemplateRequest>,
-    ) -> Answer<v1::CreateTemplateResponse> {
-        let (call, mut wire) = Call::confined(request, DEFAULT_DEADLINE)?;
+    ) -> RpcResult<v1::CreateTemplateResponse> {
+        let Confined { call, mut wire } = Call::confined(request, DEFAULT_DEADLINE)?;
         self.seal_template(wire.spec.as_mut(), wire.r#ref.as_ref(), &wire.request_id)?;
         let command = convert::create(&wire, call.actor, &self.parts().retention);
         let (header, template) =
@@ -100,13 +103,15 @@ impl TemplateService for Api {
     async fn get_template(
         &self,
         request: Request<v1::GetTemplateRequest>,
-    ) -> Answer<v1::GetTemplateResponse> {
-        let call = Call::of(&request, DEFAULT_DEADLINE)?;
+    ) -> RpcResult<v1::GetTemplateResponse> {
+        let call = Call::from_request(&request, DEFAULT_DEADLINE)?;
         let mut wire = request.into_inner();
         let confined = wire.confine(&call.scope());
         let name = convert::only_template_ref(wire.r#ref.as_ref());
         let read = self.read(wire.read, call.deadline).await?;
         let found = name.and_then(|name| read.state.template(&name).ok_or(Rejection::TemplateNotFound(name)));
+        // Anybody may read a shared template. For all other names, the confinement decides first, so that it hides
+        // which exist.
         if !found.as_ref().is_ok_and(|found| found.shared.is_some()) {
             confined?;
         }
@@ -120,11 +125,12 @@ impl TemplateService for Api {
     async fn list_templates(
         &self,
         request: Request<v1::ListTemplatesRequest>,
-    ) -> Answer<v1::ListTemplatesResponse> {
-        let (call, wire) = Call::confined(request, DEFAULT_DEADLINE)?;
+    ) -> RpcResult<v1::ListTemplatesResponse> {
+        let Confined { call, wire } = Call::confined(request, DEFAULT_DEADLINE)?;
         let query = TemplateQuery::decode(&wire).map_err(rejected)?;
         let read = self.read(wire.read, call.deadline).await?;
-        let (mut templates, next_page_token) = query.page(&read.state, read.state.now(wall()));
+        let Page { items: mut templates, next_token: next_page_token } =
+            query.page(&read.state, read.state.now(wall()));
         call.scope().redact_templates(&mut templates);
         let header = Some(self.header(&read));
         Ok(Response::new(v1::ListTemplatesResponse { header, templates, next_page_token }))
@@ -133,8 +139,8 @@ impl TemplateService for Api {
     async fn update_template(
         &self,
         request: Request<v1::UpdateTemplateRequest>,
-    ) -> Answer<v1::UpdateTemplateResponse> {
-        let (call, mut wire) = Call::confined(request, DEFAULT_LONG_DEADLINE)?;
+    ) -> RpcResult<v1::UpdateTemplateResponse> {
+        let Confined { call, mut wire } = Call::confined(request, DEFAULT_LONG_DEADLINE)?;
         self.seal_template(wire.spec.as_mut(), wire.r#ref.as_ref(), &wire.request_id)?;
         let command = convert::update(&wire, call.actor, &self.parts().retention);
         let (header, template) =
@@ -145,8 +151,8 @@ impl TemplateService for Api {
     async fn share_template(
         &self,
         request: Request<v1::ShareTemplateRequest>,
-    ) -> Answer<v1::ShareTemplateResponse> {
-        let (command, deadline) = self.command(request, convert::share)?;
+    ) -> RpcResult<v1::ShareTemplateResponse> {
+        let Submission { request: command, deadline } = self.decode(request, convert::share)?;
         let (header, template) = self.changed_template(self.submit(command, deadline).await?)?;
         Ok(Response::new(v1::ShareTemplateResponse { header, template }))
     }
@@ -154,8 +160,8 @@ impl TemplateService for Api {
     async fn delete_template(
         &self,
         request: Request<v1::DeleteTemplateRequest>,
-    ) -> Answer<v1::DeleteTemplateResponse> {
-        let header = Some(self.delete(self.command(request, convert::delete)?).await?);
+    ) -> RpcResult<v1::DeleteTemplateResponse> {
+        let header = Some(self.delete(self.decode(request, convert::delete)?).await?);
         Ok(Response::new(v1::DeleteTemplateResponse { header }))
     }
 }

@@ -2,16 +2,17 @@
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime};
 
 use sandkeeper_async::try_blocking;
-use sandkeeper_control_consensus::config::Config;
+use sandkeeper_control_settings::Config;
 use sandkeeper_pki::{
     Authority, CertificateInfo, Identity, Kind, Profile, files, request_key_digest, split_certificates,
 };
 use sandkeeper_proto::v1::certificate_service_server::CertificateService;
 use sandkeeper_proto::v1::{self};
 use sandkeeper_statemachine::{AccessCommand, AgentId, Command, Digest, Outcome, Rejection, Role, Timestamp};
+use sandkeeper_system::unix_time;
 use sandkeeper_transport::ConnectionInfo;
 use sandkeeper_transport::tls::Credentials;
 use tokio::sync::Semaphore;
@@ -22,7 +23,7 @@ use crate::access::Caller;
 use crate::services::Api;
 use crate::services::call::{Call, DEFAULT_DEADLINE};
 use crate::services::convert::invalid;
-use crate::services::status::{Answer, fault, rejected};
+use crate::services::status::{RpcResult, fault, rejected};
 
 /// The most calls that read the issuer's files at once. Anybody may call `GetTrust`.
 const CONCURRENT_READS: usize = 4;
@@ -44,7 +45,7 @@ impl Issuing {
 
 #[sandkeeper_macros::service]
 impl CertificateService for Api {
-    async fn get_trust(&self, request: Request<v1::GetTrustRequest>) -> Answer<v1::GetTrustResponse> {
+    async fn get_trust(&self, request: Request<v1::GetTrustRequest>) -> RpcResult<v1::GetTrustResponse> {
         let credentials = self.own_credentials()?;
         // This is how the holder of a revoked certificate learns that it must join again.
         if let Some(certificate) =
@@ -58,8 +59,8 @@ impl CertificateService for Api {
         Ok(Response::new(v1::GetTrustResponse { ca: credentials.ca_pem(), issuer }))
     }
 
-    async fn join(&self, request: Request<v1::JoinRequest>) -> Answer<v1::JoinResponse> {
-        let Call { actor, deadline, .. } = Call::of(&request, DEFAULT_DEADLINE)?;
+    async fn join(&self, request: Request<v1::JoinRequest>) -> RpcResult<v1::JoinResponse> {
+        let Call { actor, deadline, .. } = Call::from_request(&request, DEFAULT_DEADLINE)?;
         let kind = self.joining_kind(&request)?;
         let credentials = self.own_credentials()?;
         let v1::JoinRequest { id, certificate_request, hosts } = request.into_inner();
@@ -78,7 +79,7 @@ impl CertificateService for Api {
         let Outcome::Joined { enrolled } = outcome else {
             return Err(fault("a join had an unexpected outcome"));
         };
-        profile.enrolled = UNIX_EPOCH + Duration::from_nanos(u64::try_from(enrolled.0).unwrap_or(0));
+        profile.enrolled = unix_time::from_nanos(enrolled.0);
         let certificate = self.sign(&authority, &certificate_request, &profile)?;
         info!(identity = profile.identity.path(), "issued a certificate for a join token");
         Ok(Response::new(v1::JoinResponse { certificate, ca: credentials.ca_pem(), files }))
@@ -87,8 +88,8 @@ impl CertificateService for Api {
     async fn renew_certificate(
         &self,
         request: Request<v1::RenewCertificateRequest>,
-    ) -> Answer<v1::RenewCertificateResponse> {
-        let (Caller::Agent(current) | Caller::Node(current)) = Caller::of(&request) else {
+    ) -> RpcResult<v1::RenewCertificateResponse> {
+        let (Caller::Agent(current) | Caller::Node(current)) = Caller::from_request(&request) else {
             return Err(unauthenticated("a renewal needs the certificate of an agent or a control node"));
         };
         // The connection may be older than the expiry.
@@ -122,8 +123,11 @@ impl Api {
         if !request.extensions().get().is_some_and(|connection: &ConnectionInfo| connection.tls) {
             return Err(unauthenticated("joining requires TLS"));
         }
-        let role =
-            if let Caller::Client(principal) = Caller::of(request) { Some(principal.role) } else { None };
+        let role = if let Caller::Client(principal) = Caller::from_request(request) {
+            Some(principal.role)
+        } else {
+            None
+        };
         match role {
             Some(Role::JoinAgent) => Ok(Kind::Agent),
             Some(Role::JoinNode) if self.parts().raft.security().is_secured() => Ok(Kind::Node),

@@ -15,17 +15,29 @@ use sandkeeper_statemachine::{
     AccessCommand, CallerId, Command, Credential, DERIVED_ACCESS_SINCE, Label, Outcome, Rejection, SandboxId,
     State, Token,
 };
+use sandkeeper_system::unix_time;
 use tonic::{Request, Response, Status};
 
 use super::call::{Call, DEFAULT_DEADLINE};
 use super::convert::{Fields, access, invalid, quota};
-use super::status::{Answer, fault, rejected};
+use super::status::{RpcResult, fault, rejected};
 use super::{Api, Read};
 use crate::access::Caller;
 
 impl Api {
-    /// Submits a command, and returns its outcome with a state that includes it.
+    /// Submits a command, and returns a state that includes it.
     pub(super) async fn change_access(
+        &self,
+        call: &Call,
+        id: Option<CallerId>,
+        command: AccessCommand,
+    ) -> Result<Read, Status> {
+        let (_, read) = self.submit_access(call, id, command).await?;
+        Ok(read)
+    }
+
+    /// Submits a command, and returns its outcome with a state that includes it.
+    async fn submit_access(
         &self,
         call: &Call,
         id: Option<CallerId>,
@@ -43,7 +55,7 @@ impl Api {
         call: &Call,
         command: AccessCommand,
     ) -> Result<(Option<v1::ResponseHeader>, Option<v1::Token>), Status> {
-        let (Outcome::Token(token), read) = self.change_access(call, None, command).await? else {
+        let (Outcome::Token(token), read) = self.submit_access(call, None, command).await? else {
             return Err(fault("the decision has an unexpected outcome"));
         };
         Ok((Some(self.header(&read)), Some(access::token(&read.state, &token, read.state.now(wall())))))
@@ -71,7 +83,7 @@ impl Api {
 
 #[sandkeeper_macros::service]
 impl AccessService for Api {
-    async fn who_am_i(&self, request: Request<v1::WhoAmIRequest>) -> Answer<v1::WhoAmIResponse> {
+    async fn who_am_i(&self, request: Request<v1::WhoAmIRequest>) -> RpcResult<v1::WhoAmIResponse> {
         let raft = &self.parts().raft;
         let state = raft.replica().state();
         Ok(Response::new(v1::WhoAmIResponse {
@@ -84,8 +96,8 @@ impl AccessService for Api {
     async fn create_token(
         &self,
         request: Request<v1::CreateTokenRequest>,
-    ) -> Answer<v1::CreateTokenResponse> {
-        let call = Call::of(&request, DEFAULT_DEADLINE)?;
+    ) -> RpcResult<v1::CreateTokenResponse> {
+        let call = Call::from_request(&request, DEFAULT_DEADLINE)?;
         let new = access::new_token(request.get_ref()).map_err(rejected)?;
         let token = match (new.is_join_token, self.parts().raft.security().credentials()) {
             (false, _) => new.secret,
@@ -102,8 +114,8 @@ impl AccessService for Api {
     async fn rotate_token(
         &self,
         request: Request<v1::RotateTokenRequest>,
-    ) -> Answer<v1::RotateTokenResponse> {
-        let call = Call::of(&request, DEFAULT_DEADLINE)?;
+    ) -> RpcResult<v1::RotateTokenResponse> {
+        let call = Call::from_request(&request, DEFAULT_DEADLINE)?;
         let new = access::rotated_token(request.get_ref()).map_err(rejected)?;
         let (header, info) = self.change_token(&call, new.command).await?;
         Ok(Response::new(v1::RotateTokenResponse { header, token: new.secret, info }))
@@ -112,13 +124,16 @@ impl AccessService for Api {
     async fn keep_signing_key(
         &self,
         request: Request<v1::KeepSigningKeyRequest>,
-    ) -> Answer<v1::KeepSigningKeyResponse> {
-        let call = Call::of(&request, DEFAULT_DEADLINE)?;
+    ) -> RpcResult<v1::KeepSigningKeyResponse> {
+        let call = Call::from_request(&request, DEFAULT_DEADLINE)?;
         self.signing_key(&call, &request.get_ref().key).await.map(Response::new)
     }
 
-    async fn list_tokens(&self, request: Request<v1::ListTokensRequest>) -> Answer<v1::ListTokensResponse> {
-        let call = Call::of(&request, DEFAULT_DEADLINE)?;
+    async fn list_tokens(
+        &self,
+        request: Request<v1::ListTokensRequest>,
+    ) -> RpcResult<v1::ListTokensResponse> {
+        let call = Call::from_request(&request, DEFAULT_DEADLINE)?;
         let read = self.read(request.get_ref().read, call.deadline).await?;
         let now = read.state.now(wall());
         let tokens = read.state.tokens().map(|token| access::token(&read.state, token, now)).collect();
@@ -128,8 +143,8 @@ impl AccessService for Api {
     async fn list_sandbox_tokens(
         &self,
         request: Request<v1::ListSandboxTokensRequest>,
-    ) -> Answer<v1::ListSandboxTokensResponse> {
-        let call = Call::of(&request, DEFAULT_DEADLINE)?;
+    ) -> RpcResult<v1::ListSandboxTokensResponse> {
+        let call = Call::from_request(&request, DEFAULT_DEADLINE)?;
         let read = self.read(None, call.deadline).await?;
         let id = request.get_ref().sandbox_id.parse::<SandboxId>().ok();
         let namespace = id.and_then(|id| read.state.sandbox(&id)).map(|sandbox| &sandbox.spec.name.namespace);
@@ -141,8 +156,8 @@ impl AccessService for Api {
     async fn list_url_signers(
         &self,
         request: Request<v1::ListUrlSignersRequest>,
-    ) -> Answer<v1::ListUrlSignersResponse> {
-        let read = self.read(None, Call::of(&request, DEFAULT_DEADLINE)?.deadline).await?;
+    ) -> RpcResult<v1::ListUrlSignersResponse> {
+        let read = self.read(None, Call::from_request(&request, DEFAULT_DEADLINE)?.deadline).await?;
         let (sandboxes, tokens) =
             read.scan(|state| Ok((signers::sandboxes(state), signers::tokens(state, None)))).await?;
         Ok(Response::new(v1::ListUrlSignersResponse { header: Some(self.header(&read)), sandboxes, tokens }))
@@ -151,8 +166,8 @@ impl AccessService for Api {
     async fn find_url_signer(
         &self,
         request: Request<v1::FindUrlSignerRequest>,
-    ) -> Answer<v1::FindUrlSignerResponse> {
-        let call = Call::of(&request, DEFAULT_DEADLINE)?;
+    ) -> RpcResult<v1::FindUrlSignerResponse> {
+        let call = Call::from_request(&request, DEFAULT_DEADLINE)?;
         let secrets = self.parts().secrets.clone();
         let read = self.read(None, call.deadline).await?;
         let url = request.into_inner();
@@ -166,58 +181,60 @@ impl AccessService for Api {
     async fn revoke_token(
         &self,
         request: Request<v1::RevokeTokenRequest>,
-    ) -> Answer<v1::RevokeTokenResponse> {
-        let call = Call::of(&request, DEFAULT_DEADLINE)?;
+    ) -> RpcResult<v1::RevokeTokenResponse> {
+        let call = Call::from_request(&request, DEFAULT_DEADLINE)?;
         let mut fields = Fields::default();
         let wire = request.get_ref();
         let name = access::token_name(&wire.name).map_err(rejected)?;
         let id = self.parts().retention.caller_id(&mut fields, &wire.request_id);
         fields.done().map_err(rejected)?;
-        let (_, read) = self.change_access(&call, Some(id), AccessCommand::RevokeToken(name)).await?;
+        let read = self.change_access(&call, Some(id), AccessCommand::RevokeToken(name)).await?;
         Ok(Response::new(v1::RevokeTokenResponse { header: Some(self.header(&read)) }))
     }
 
     async fn revoke_certificates(
         &self,
         request: Request<v1::RevokeCertificatesRequest>,
-    ) -> Answer<v1::RevokeCertificatesResponse> {
-        let call = Call::of(&request, DEFAULT_DEADLINE)?;
+    ) -> RpcResult<v1::RevokeCertificatesResponse> {
+        let call = Call::from_request(&request, DEFAULT_DEADLINE)?;
+        // A revocation names only the path, so any cluster name serves for parsing it.
         let identity = Identity::from_path("cluster", &request.get_ref().identity)
             .map_err(|error| rejected(invalid("identity", error.to_string())))?;
         if identity.kind == Kind::Node {
             self.check_quorum_without(&identity.id).await?;
         }
         let command = AccessCommand::RevokeCertificates { identity: identity.path().into() };
-        let (_, read) = self.change_access(&call, None, command).await?;
+        let read = self.change_access(&call, None, command).await?;
         Ok(Response::new(v1::RevokeCertificatesResponse { header: Some(self.header(&read)) }))
     }
 
     async fn list_revocations(
         &self,
         request: Request<v1::ListRevocationsRequest>,
-    ) -> Answer<v1::ListRevocationsResponse> {
-        let call = Call::of(&request, DEFAULT_DEADLINE)?;
+    ) -> RpcResult<v1::ListRevocationsResponse> {
+        let call = Call::from_request(&request, DEFAULT_DEADLINE)?;
         let read = self.read(request.get_ref().read, call.deadline).await?;
-        let revocations = read.state.revocations();
-        let revocations = revocations
-            .map(|(identity, time)| v1::Revocation { identity: identity.to_owned(), revoke_time: time.0 });
+        let revocations = read
+            .state
+            .revocations()
+            .map(|(identity, time)| v1::Revocation { identity: identity.to_owned(), revoke_time: time.0 })
+            .collect();
         let header = Some(self.header(&read));
-        let revocations = revocations.collect();
         Ok(Response::new(v1::ListRevocationsResponse { header, revocations }))
     }
 
     async fn secure_cluster(
         &self,
         request: Request<v1::SecureClusterRequest>,
-    ) -> Answer<v1::SecureClusterResponse> {
-        let call = Call::of(&request, DEFAULT_DEADLINE)?;
+    ) -> RpcResult<v1::SecureClusterResponse> {
+        let call = Call::from_request(&request, DEFAULT_DEADLINE)?;
         let mut fields = Fields::default();
         let keep =
             request.get_ref().keep_tokens.iter().map(|name| fields.label("keep_tokens", name)).collect();
         fields.done().map_err(rejected)?;
         self.check_ready_to_secure(&request, &call).await?;
         let (Outcome::TokensRevoked(revoked), read) =
-            self.change_access(&call, None, AccessCommand::Secure { keep }).await?
+            self.submit_access(&call, None, AccessCommand::Secure { keep }).await?
         else {
             return Err(fault("the decision has an unexpected outcome"));
         };
@@ -225,18 +242,18 @@ impl AccessService for Api {
         Ok(Response::new(v1::SecureClusterResponse { header: Some(self.header(&read)), revoked_tokens }))
     }
 
-    async fn set_quota(&self, request: Request<v1::SetQuotaRequest>) -> Answer<v1::SetQuotaResponse> {
-        let call = Call::of(&request, DEFAULT_DEADLINE)?;
-        let (namespace, command) = quota::change(request.get_ref()).map_err(rejected)?;
-        let (_, read) = self.change_access(&call, None, command).await?;
+    async fn set_quota(&self, request: Request<v1::SetQuotaRequest>) -> RpcResult<v1::SetQuotaResponse> {
+        let call = Call::from_request(&request, DEFAULT_DEADLINE)?;
+        let quota::Change { namespace, command } = quota::change(request.get_ref()).map_err(rejected)?;
+        let read = self.change_access(&call, None, command).await?;
         let quota = Some(quota::quota(&read.state, namespace.as_ref()));
         let namespace_unused =
             read.scan(|state| Ok(namespace.is_some_and(|name| !state.namespaces().contains(&name)))).await?;
         Ok(Response::new(v1::SetQuotaResponse { header: Some(self.header(&read)), quota, namespace_unused }))
     }
 
-    async fn get_quota(&self, request: Request<v1::GetQuotaRequest>) -> Answer<v1::GetQuotaResponse> {
-        let call = Call::of(&request, DEFAULT_DEADLINE)?;
+    async fn get_quota(&self, request: Request<v1::GetQuotaRequest>) -> RpcResult<v1::GetQuotaResponse> {
+        let call = Call::from_request(&request, DEFAULT_DEADLINE)?;
         let mut fields = Fields::default();
         let mut wire = request.into_inner();
         call.scope().claim(&mut wire.namespace)?;
@@ -259,11 +276,7 @@ impl AccessService for Api {
 pub(super) fn certificate_expiry<T>(request: &Request<T>) -> Option<i64> {
     let certificate =
         request.extensions().get::<sandkeeper_transport::ConnectionInfo>()?.certificate.as_ref()?;
-    certificate
-        .not_after
-        .duration_since(std::time::UNIX_EPOCH)
-        .ok()
-        .map(sandkeeper_control_consensus::wall_clock::nanos)
+    Some(unix_time::to_nanos(certificate.not_after))
 }
 
 /// The caller of a request, as `WhoAmI` reports it.
@@ -277,7 +290,7 @@ fn describe<T>(request: &Request<T>, state: &State) -> v1::WhoAmIResponse {
         expire_time: certificate_expiry(request).unwrap_or(0),
         ..v1::WhoAmIResponse::default()
     };
-    let principal = match Caller::of(request) {
+    let principal = match Caller::from_request(request) {
         Caller::Anonymous => {
             return v1::WhoAmIResponse { credential: "none".to_owned(), ..v1::WhoAmIResponse::default() };
         }

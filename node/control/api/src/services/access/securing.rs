@@ -48,6 +48,7 @@ impl Api {
         }
         let dialer = Dialer::member(credentials.clone());
         let members = raft.status().members;
+        // Each member must respond over TLS, and only it knows which of its agents lack a certificate.
         let statuses = join_all(members.iter().map(|member| status_over_tls(&dialer, &member.member))).await;
         let mut agents = Vec::new();
         for (member, status) in members.iter().zip(statuses) {

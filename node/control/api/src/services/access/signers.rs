@@ -81,6 +81,7 @@ pub(super) fn find(
         callers.entry(token.namespace.clone()).or_default().push(token);
     }
     let candidates = sandboxes.iter().flat_map(|sandbox| {
+        // The tokens of admins and operators have no namespace, and may sign for any sandbox.
         let callers = callers.get(&sandbox.namespace).into_iter().chain(callers.get("")).flatten();
         callers.map(move |caller| (&sandbox.sandbox_id, caller))
     });

@@ -37,8 +37,7 @@ impl Api {
             replaces.as_ref().map_or_else(|| Ok(offered.to_vec()), |sealed| secrets.open_signing_key(sealed));
         let sealed = key.and_then(|key| secrets.seal_signing_key(&key)).map_err(failed)?;
         if replaces.as_ref() != Some(&sealed) {
-            (_, read) =
-                self.change_access(call, None, AccessCommand::SetSigningKey { sealed, replaces }).await?;
+            read = self.change_access(call, None, AccessCommand::SetSigningKey { sealed, replaces }).await?;
         }
         let sealed =
             stored(&read)?.ok_or_else(|| unavailable("the token was rotated at the same time; try again"))?;

@@ -12,15 +12,16 @@ use tonic::{Request, Response, Status};
 use super::certificate_expiry;
 use crate::services::call::{Call, DEFAULT_DEADLINE};
 use crate::services::convert::ssh_key::KeyQuery;
-use crate::services::convert::{Fields, ssh_key as convert};
-use crate::services::status::{Answer, rejected, unavailable};
+use crate::services::convert::{Fields, Page, ssh_key as convert};
+use crate::services::scope::Confined;
+use crate::services::status::{RpcResult, rejected, unavailable};
 use crate::services::{Api, Read};
 use crate::ssh_key::{SIGNATURE_DOMAIN, is_signed};
 
 impl Api {
     /// Submits a command, and returns a state that includes it.
     async fn change_ssh(&self, call: &Call, command: SshCommand) -> Result<Read, Status> {
-        Ok(self.change_access(call, None, AccessCommand::Ssh(command)).await?.1)
+        self.change_access(call, None, AccessCommand::Ssh(command)).await
     }
 }
 
@@ -43,9 +44,9 @@ fn resolve(read: &Read, digest: &Digest) -> Result<v1::SshKey, Status> {
 
 #[sandkeeper_macros::service]
 impl SshKeyService for Api {
-    async fn add_ssh_key(&self, request: Request<v1::AddSshKeyRequest>) -> Answer<v1::AddSshKeyResponse> {
+    async fn add_ssh_key(&self, request: Request<v1::AddSshKeyRequest>) -> RpcResult<v1::AddSshKeyResponse> {
         let certificate_expires = certificate_expiry(&request).map(Timestamp);
-        let (call, wire) = Call::confined(request, DEFAULT_DEADLINE)?;
+        let Confined { call, wire } = Call::confined(request, DEFAULT_DEADLINE)?;
         let mut fields = Fields::default();
         let namespace = fields.label_or_default("namespace", &wire.namespace);
         let boxes_of = fields.optional("boxes_of", &wire.boxes_of);
@@ -73,34 +74,35 @@ impl SshKeyService for Api {
     async fn list_ssh_keys(
         &self,
         request: Request<v1::ListSshKeysRequest>,
-    ) -> Answer<v1::ListSshKeysResponse> {
-        let (call, wire) = Call::confined(request, DEFAULT_DEADLINE)?;
+    ) -> RpcResult<v1::ListSshKeysResponse> {
+        let Confined { call, wire } = Call::confined(request, DEFAULT_DEADLINE)?;
         let query = KeyQuery::decode(&wire).map_err(rejected)?;
         let read = self.read(wire.read, call.deadline).await?;
-        let (keys, next_page_token) = query.page(&read.state, read.state.now(wall()));
+        let Page { items: keys, next_token: next_page_token } =
+            query.page(&read.state, read.state.now(wall()));
         Ok(Response::new(v1::ListSshKeysResponse { header: Some(self.header(&read)), keys, next_page_token }))
     }
 
     async fn remove_ssh_key(
         &self,
         request: Request<v1::RemoveSshKeyRequest>,
-    ) -> Answer<v1::RemoveSshKeyResponse> {
-        let (call, wire) = Call::confined(request, DEFAULT_DEADLINE)?;
+    ) -> RpcResult<v1::RemoveSshKeyResponse> {
+        let Confined { call, wire } = Call::confined(request, DEFAULT_DEADLINE)?;
         let mut fields = Fields::default();
         let namespace = fields.optional("namespace", &wire.namespace);
         let id = fields.parsed("id", &wire.id).unwrap_or_default();
         let request_id = self.parts().retention.caller_id(&mut fields, &wire.request_id);
         fields.done().map_err(rejected)?;
         let command = AccessCommand::Ssh(SshCommand::Remove { namespace, id });
-        let (_, read) = self.change_access(&call, Some(request_id), command).await?;
+        let read = self.change_access(&call, Some(request_id), command).await?;
         Ok(Response::new(v1::RemoveSshKeyResponse { header: Some(self.header(&read)) }))
     }
 
     async fn resolve_ssh_key(
         &self,
         request: Request<v1::ResolveSshKeyRequest>,
-    ) -> Answer<v1::ResolveSshKeyResponse> {
-        let call = Call::of(&request, DEFAULT_DEADLINE)?;
+    ) -> RpcResult<v1::ResolveSshKeyResponse> {
+        let call = Call::from_request(&request, DEFAULT_DEADLINE)?;
         let wire = request.get_ref();
         let key = convert::public_key(&wire.public_key).map_err(rejected)?;
         let read = self.read(wire.read, call.deadline).await?;
@@ -111,8 +113,8 @@ impl SshKeyService for Api {
     async fn sign_up_ssh_key(
         &self,
         request: Request<v1::SignUpSshKeyRequest>,
-    ) -> Answer<v1::SignUpSshKeyResponse> {
-        let call = Call::of(&request, DEFAULT_DEADLINE)?;
+    ) -> RpcResult<v1::SignUpSshKeyResponse> {
+        let call = Call::from_request(&request, DEFAULT_DEADLINE)?;
         let wire = request.get_ref();
         let key = convert::public_key(&wire.public_key).map_err(rejected)?;
         let digest = key.digest;
@@ -125,8 +127,8 @@ impl SshKeyService for Api {
     async fn get_ssh_host_key(
         &self,
         request: Request<v1::GetSshHostKeyRequest>,
-    ) -> Answer<v1::GetSshHostKeyResponse> {
-        let call = Call::of(&request, DEFAULT_DEADLINE)?;
+    ) -> RpcResult<v1::GetSshHostKeyResponse> {
+        let call = Call::from_request(&request, DEFAULT_DEADLINE)?;
         let secrets = &self.parts().secrets;
         let mut read = self.read(None, call.deadline).await?;
         let replaces = read.state.ssh_host_key().cloned();

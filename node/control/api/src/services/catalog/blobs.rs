@@ -12,13 +12,14 @@ use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::task::AbortOnDropHandle;
 use tonic::{Request, Response, Status, Streaming};
 
+use super::upload::Uploaded;
 use super::{IDLE_TIMEOUT, commit, take_turn};
 use crate::access::{Caller, audit};
 use crate::services::Api;
 use crate::services::call::{Call, DEFAULT_DEADLINE};
 use crate::services::convert::{image as convert, invalid};
-use crate::services::scope::Namespaced;
-use crate::services::status::{Answer, rejected, shutting_down, unavailable};
+use crate::services::scope::{Confined, Namespaced};
+use crate::services::status::{RpcResult, rejected, shutting_down, unavailable};
 
 /// The data in one message of a download. The allocator is slow to reclaim larger buffers that cross threads.
 pub(in crate::services) const MESSAGE_BYTES: usize = 63 * 1024;
@@ -65,9 +66,9 @@ impl BlobService for Api {
     async fn upload_blob(
         &self,
         request: Request<Streaming<v1::UploadBlobRequest>>,
-    ) -> Answer<v1::UploadBlobResponse> {
-        let caller = Caller::of(&request);
-        let call = Call::of(&request, DEFAULT_DEADLINE)?;
+    ) -> RpcResult<v1::UploadBlobResponse> {
+        let caller = Caller::from_request(&request);
+        let call = Call::from_request(&request, DEFAULT_DEADLINE)?;
         let mut inbound = request.into_inner();
         let first = self.first_message(&mut inbound).await?.unwrap_or_default();
         let mut start =
@@ -78,7 +79,7 @@ impl BlobService for Api {
         audit::note(|subject| subject.namespace(namespace.as_str()));
         let actor = self.builder_or_user(&caller, &call, &new.namespace).await?;
         let rest = stream::try_unfold((!first.last).then_some(inbound), next_data);
-        let (digest, size_bytes) =
+        let Uploaded { digest, size_bytes } =
             self.upload(actor, new, stream::iter([Ok(first.data)]).chain(rest).boxed()).await?;
         audit::note(|subject| subject.object(&namespace, digest));
         let read = self.read(None, tokio::time::Instant::now() + DEFAULT_DEADLINE).await?;
@@ -89,10 +90,10 @@ impl BlobService for Api {
     async fn download_blob(
         &self,
         request: Request<v1::DownloadBlobRequest>,
-    ) -> Answer<Self::DownloadBlobStream> {
-        let caller = Caller::of(&request);
-        let (call, wire) = Call::confined(request, DEFAULT_DEADLINE)?;
-        let (namespace, digest) = convert::blob_name(&wire).map_err(rejected)?;
+    ) -> RpcResult<Self::DownloadBlobStream> {
+        let caller = Caller::from_request(&request);
+        let Confined { call, wire } = Call::confined(request, DEFAULT_DEADLINE)?;
+        let convert::BlobName { namespace, digest } = convert::blob_name(&wire).map_err(rejected)?;
         audit::note(|subject| subject.object(&namespace, digest));
         let permit = take_turn(&self.inner.transfers.downloads, &namespace).await?;
         let state = self.read(None, call.deadline).await?.state;
@@ -127,10 +128,10 @@ impl BlobService for Api {
         Ok(Response::new(stream::iter([Ok(first)]).chain(ReceiverStream::new(messages)).chain(end).boxed()))
     }
 
-    async fn keep_blobs(&self, request: Request<v1::KeepBlobsRequest>) -> Answer<v1::KeepBlobsResponse> {
-        let caller = Caller::of(&request);
-        let (call, wire) = Call::confined(request, DEFAULT_DEADLINE)?;
-        let (namespace, names) = convert::kept_blobs(&wire).map_err(rejected)?;
+    async fn keep_blobs(&self, request: Request<v1::KeepBlobsRequest>) -> RpcResult<v1::KeepBlobsResponse> {
+        let caller = Caller::from_request(&request);
+        let Confined { call, wire } = Call::confined(request, DEFAULT_DEADLINE)?;
+        let convert::KeptBlobs { namespace, names } = convert::kept_blobs(&wire).map_err(rejected)?;
         let actor = self.builder_or_user(&caller, &call, &namespace).await?;
         self.change_catalog(&actor, &namespace, CatalogAction::Blob(BlobAction::Keep(names))).await?;
         let read = self.read(None, call.deadline).await?;

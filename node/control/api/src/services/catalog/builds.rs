@@ -15,6 +15,7 @@ use sandkeeper_proto::v1::exec_task::Task;
 use sandkeeper_statemachine::{
     BlobDigest, Build, BuildFailure, CatalogAction, Label, Phase, Rejection, State,
 };
+use sandkeeper_vocabulary::nanos::MILLISECOND;
 use tokio::time::{Instant, timeout};
 use tonic::{Code, Request, Response, Status};
 use uuid::Uuid;
@@ -22,12 +23,13 @@ use uuid::Uuid;
 use crate::access::audit;
 use crate::services::Api;
 use crate::services::call::{Call, DEFAULT_DEADLINE};
-use crate::services::convert::build::{self as convert, BuildQuery};
+use crate::services::convert::build::{self as convert, BuildQuery, BuildRef, BuildStart};
 use crate::services::convert::image::NewBlob;
-use crate::services::convert::{MAX_REQUEST_BYTES, invalid};
-use crate::services::status::{Answer, fault, rejected, shutting_down};
+use crate::services::convert::{MAX_REQUEST_BYTES, Page, invalid};
+use crate::services::scope::Confined;
+use crate::services::status::{RpcResult, fault, rejected, shutting_down};
 
-/// How long a read of the log waits for news.
+/// How long a read of the log waits for new entries.
 const LOG_WAIT: Duration = Duration::from_secs(2);
 /// How long it waits while the warm instances of the build's templates are being replaced.
 const ROLLOUT_POLL: Duration = Duration::from_millis(500);
@@ -35,16 +37,24 @@ const ROLLOUT_POLL: Duration = Duration::from_millis(500);
 const MAX_LOG_BYTES: u64 = 9 << 20;
 const LOG_PAGE_BYTES: usize = 512 * 1024;
 
+struct LogPage {
+    entries: Vec<v1::BuildLogEntry>,
+    is_last: bool,
+}
+
 fn find(state: &State, namespace: &Label, id: Uuid) -> Result<Arc<Build>, Status> {
     state.build(namespace, id).cloned().ok_or_else(|| rejected(Rejection::BuildNotFound(id)))
 }
 
 #[sandkeeper_macros::service]
 impl BuildService for Api {
-    async fn start_build(&self, request: Request<v1::StartBuildRequest>) -> Answer<v1::StartBuildResponse> {
-        let (call, mut wire) = Call::confined(request, DEFAULT_DEADLINE)?;
+    async fn start_build(
+        &self,
+        request: Request<v1::StartBuildRequest>,
+    ) -> RpcResult<v1::StartBuildResponse> {
+        let Confined { call, mut wire } = Call::confined(request, DEFAULT_DEADLINE)?;
         self.seal_build(&mut wire)?;
-        let (namespace, mut new) = convert::start(&wire).map_err(rejected)?;
+        let BuildStart { namespace, build: mut new } = convert::start(&wire).map_err(rejected)?;
         let id = new.id;
         audit::note(|subject| subject.object(&namespace, id));
         if let Some(secrets) = wire.secrets.take().filter(|secrets| secrets.encoded_len() > 0) {
@@ -62,21 +72,25 @@ impl BuildService for Api {
         Ok(Response::new(v1::StartBuildResponse { header: Some(self.header(&read)), build }))
     }
 
-    async fn get_build(&self, request: Request<v1::GetBuildRequest>) -> Answer<v1::GetBuildResponse> {
-        let (call, wire) = Call::confined(request, DEFAULT_DEADLINE)?;
-        let (namespace, id) = convert::build_ref(wire.r#ref).map_err(rejected)?;
+    async fn get_build(&self, request: Request<v1::GetBuildRequest>) -> RpcResult<v1::GetBuildResponse> {
+        let Confined { call, wire } = Call::confined(request, DEFAULT_DEADLINE)?;
+        let BuildRef { namespace, id } = convert::build_ref(wire.r#ref).map_err(rejected)?;
         let read = self.read(wire.read, call.deadline).await?;
         let mut build = Some(convert::build(&read.state, &namespace, &*find(&read.state, &namespace, id)?));
         call.scope().redact_builds(&mut build);
         Ok(Response::new(v1::GetBuildResponse { header: Some(self.header(&read)), build }))
     }
 
-    async fn list_builds(&self, request: Request<v1::ListBuildsRequest>) -> Answer<v1::ListBuildsResponse> {
-        let (call, wire) = Call::confined(request, DEFAULT_DEADLINE)?;
+    async fn list_builds(
+        &self,
+        request: Request<v1::ListBuildsRequest>,
+    ) -> RpcResult<v1::ListBuildsResponse> {
+        let Confined { call, wire } = Call::confined(request, DEFAULT_DEADLINE)?;
         let query = BuildQuery::decode(&wire).map_err(rejected)?;
         let read = self.read(wire.read, call.deadline).await?;
         // A filter on labels may read thousands of builds.
-        let (mut builds, next_page_token) = read.scan(move |state| Ok(query.page(state))).await?;
+        let Page { items: mut builds, next_token: next_page_token } =
+            read.scan(move |state| Ok(query.page(state))).await?;
         call.scope().redact_builds(&mut builds);
         Ok(Response::new(v1::ListBuildsResponse {
             header: Some(self.header(&read)),
@@ -88,9 +102,9 @@ impl BuildService for Api {
     async fn read_build_log(
         &self,
         request: Request<v1::ReadBuildLogRequest>,
-    ) -> Answer<v1::ReadBuildLogResponse> {
-        let (call, wire) = Call::confined(request, DEFAULT_DEADLINE)?;
-        let (namespace, id) = convert::build_ref(wire.r#ref).map_err(rejected)?;
+    ) -> RpcResult<v1::ReadBuildLogResponse> {
+        let Confined { call, wire } = Call::confined(request, DEFAULT_DEADLINE)?;
+        let BuildRef { namespace, id } = convert::build_ref(wire.r#ref).map_err(rejected)?;
         let mut read = self.read(None, call.deadline).await?;
         let mut build = find(&read.state, &namespace, id)?;
         let mut entries = Vec::new();
@@ -104,7 +118,9 @@ impl BuildService for Api {
             build = find(&read.state, &namespace, id)?;
         }
         if build.result().is_some() && entries.is_empty() {
-            (entries, end) = self.stored_log(&read.state, &namespace, &build, wire.offset).await?;
+            let page = self.stored_log(&read.state, &namespace, &build, wire.offset).await?;
+            entries = page.entries;
+            end = page.is_last;
         }
         // A build is complete only when its templates have no warm instance with the old image.
         if end && read.state.is_rolling_out_build(&namespace, &build) {
@@ -121,9 +137,9 @@ impl BuildService for Api {
     async fn cancel_build(
         &self,
         request: Request<v1::CancelBuildRequest>,
-    ) -> Answer<v1::CancelBuildResponse> {
-        let (call, wire) = Call::confined(request, DEFAULT_DEADLINE)?;
-        let (namespace, id) = convert::build_ref(wire.r#ref).map_err(rejected)?;
+    ) -> RpcResult<v1::CancelBuildResponse> {
+        let Confined { call, wire } = Call::confined(request, DEFAULT_DEADLINE)?;
+        let BuildRef { namespace, id } = convert::build_ref(wire.r#ref).map_err(rejected)?;
         // The log ends with the build's sandbox. An agent or a store that fails must not prevent the cancel.
         let limit = LOG_WAIT.min(call.deadline.saturating_duration_since(Instant::now()) / 3);
         let log = timeout(limit, Box::pin(self.save_live_log(&call, &namespace, id))).await.ok().flatten();
@@ -143,7 +159,7 @@ impl Api {
     ) -> Result<BlobDigest, Status> {
         let size = Some(encoded.len() as u64);
         let blob = NewBlob { namespace: namespace.clone(), digest: None, size, alias: None };
-        Ok(self.upload(call.actor.clone(), blob, stream::iter([Ok(encoded.into())]).boxed()).await?.0)
+        Ok(self.upload(call.actor.clone(), blob, stream::iter([Ok(encoded.into())]).boxed()).await?.digest)
     }
 
     /// Stores the log that an unfinished build has so far.
@@ -165,7 +181,9 @@ impl Api {
                 break;
             }
         }
-        log.entries.first()?;
+        if log.entries.is_empty() {
+            return None;
+        }
         self.store_message(call, namespace, log.encode_to_vec()).await.ok()
     }
 
@@ -201,6 +219,7 @@ impl Api {
                 _ => {}
             }
         }
+        // Nothing was read. A caller that follows the log would otherwise ask again at once.
         if waits && before.is_some() {
             self.parts()
                 .waiters
@@ -210,16 +229,16 @@ impl Api {
         Vec::new()
     }
 
-    /// A page of a finished build's log, and whether it is the last.
+    /// A page of a finished build's log.
     async fn stored_log(
         &self,
         state: &State,
         namespace: &Label,
         build: &Build,
         offset: u64,
-    ) -> Result<(Vec<v1::BuildLogEntry>, bool), Status> {
+    ) -> Result<LogPage, Status> {
         let Some(digest) = build.result().and_then(|result| result.log) else {
-            return Ok((Vec::new(), true));
+            return Ok(LogPage { entries: Vec::new(), is_last: true });
         };
         let _permit = self.begin_transfer(namespace).await?;
         let encoded = self.read_blob(state, namespace, digest, MAX_LOG_BYTES).await?;
@@ -235,7 +254,7 @@ impl Api {
                 bytes += entry.encoded_len();
                 page.push(entry);
             }
-            Ok((page, rest.len() == 0))
+            Ok(LogPage { entries: page, is_last: rest.len() == 0 })
         });
         page.await.map_err(|_| shutting_down())?
     }
@@ -269,7 +288,7 @@ impl Api {
             max_disk_bytes: max_disk.unwrap_or(0),
             recipe: request.recipe,
             secrets,
-            timeout_millis: input.timeout.unsigned_abs() / 1_000_000,
+            timeout_millis: (input.timeout / MILLISECOND).unsigned_abs(),
         })
     }
 
@@ -281,6 +300,7 @@ impl Api {
         result: Result<v1::BuildResult, Status>,
     ) -> Result<CatalogAction, Status> {
         let log = result.as_ref().ok().and_then(|result| result.log.parse().ok());
+        // The inner error is the failure of the build itself.
         let image = async {
             let result = result?;
             if let Some(failure) = result.failure {

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use futures::stream::{self, BoxStream};
 use futures::{StreamExt, TryStreamExt};
-use sandkeeper_control_leader::wire::blob_ref;
+use sandkeeper_control_wire::blob_ref;
 use sandkeeper_proto::Reason;
 use sandkeeper_statemachine::{
     Actor, BlobAction, BlobDigest, CatalogAction, Label, Rejection, State, StoredBlob,

@@ -11,13 +11,15 @@ use tonic::{Request, Response};
 use crate::access::{Caller, audit};
 use crate::services::Api;
 use crate::services::call::{Call, DEFAULT_DEADLINE, DEFAULT_LONG_DEADLINE};
+use crate::services::convert::Page;
 use crate::services::convert::image::{self as convert, ImageQuery, NameChange};
-use crate::services::status::{Answer, rejected};
+use crate::services::scope::Confined;
+use crate::services::status::{RpcResult, rejected};
 
 #[sandkeeper_macros::service]
 impl ImageService for Api {
-    async fn put_image(&self, request: Request<v1::PutImageRequest>) -> Answer<v1::PutImageResponse> {
-        let (call, wire) = Call::confined(request, DEFAULT_LONG_DEADLINE)?;
+    async fn put_image(&self, request: Request<v1::PutImageRequest>) -> RpcResult<v1::PutImageResponse> {
+        let Confined { call, wire } = Call::confined(request, DEFAULT_LONG_DEADLINE)?;
         let change = NameChange::decode(&wire.request_id, wire.r#ref.as_ref(), &self.parts().retention)
             .map_err(rejected)?;
         let digest =
@@ -44,9 +46,9 @@ impl ImageService for Api {
         Ok(Response::new(v1::PutImageResponse { header: Some(self.header(&read)), image: Some(image) }))
     }
 
-    async fn get_image(&self, request: Request<v1::GetImageRequest>) -> Answer<v1::GetImageResponse> {
-        let caller = Caller::of(&request);
-        let (call, wire) = Call::confined(request, DEFAULT_DEADLINE)?;
+    async fn get_image(&self, request: Request<v1::GetImageRequest>) -> RpcResult<v1::GetImageResponse> {
+        let caller = Caller::from_request(&request);
+        let Confined { call, wire } = Call::confined(request, DEFAULT_DEADLINE)?;
         let wanted = wire.r#ref.unwrap_or_default();
         let namespace = convert::lookup(&wanted).map_err(rejected)?;
         self.builder_or_user(&caller, &call, &namespace).await?;
@@ -60,11 +62,14 @@ impl ImageService for Api {
         Ok(Response::new(v1::GetImageResponse { header: Some(self.header(&read)), image: Some(image) }))
     }
 
-    async fn list_images(&self, request: Request<v1::ListImagesRequest>) -> Answer<v1::ListImagesResponse> {
-        let (call, wire) = Call::confined(request, DEFAULT_DEADLINE)?;
+    async fn list_images(
+        &self,
+        request: Request<v1::ListImagesRequest>,
+    ) -> RpcResult<v1::ListImagesResponse> {
+        let Confined { call, wire } = Call::confined(request, DEFAULT_DEADLINE)?;
         let query = ImageQuery::decode(&wire).map_err(rejected)?;
         let read = self.read(wire.read, call.deadline).await?;
-        let (images, next_page_token) = query.page(&read.state);
+        let Page { items: images, next_token: next_page_token } = query.page(&read.state);
         Ok(Response::new(v1::ListImagesResponse {
             header: Some(self.header(&read)),
             images,
@@ -75,16 +80,19 @@ impl ImageService for Api {
     async fn delete_image(
         &self,
         request: Request<v1::DeleteImageRequest>,
-    ) -> Answer<v1::DeleteImageResponse> {
-        let command = self.command(request, |wire, actor, retention| {
+    ) -> RpcResult<v1::DeleteImageResponse> {
+        let command = self.decode(request, |wire, actor, retention| {
             Ok(NameChange::decode(&wire.request_id, wire.r#ref.as_ref(), retention)?
                 .request(actor, CatalogAction::Untag))
         })?;
         Ok(Response::new(v1::DeleteImageResponse { header: Some(self.delete(command).await?) }))
     }
 
-    async fn share_image(&self, request: Request<v1::ShareImageRequest>) -> Answer<v1::ShareImageResponse> {
-        let (call, wire) = Call::confined(request, DEFAULT_DEADLINE)?;
+    async fn share_image(
+        &self,
+        request: Request<v1::ShareImageRequest>,
+    ) -> RpcResult<v1::ShareImageResponse> {
+        let Confined { call, wire } = Call::confined(request, DEFAULT_DEADLINE)?;
         let change = NameChange::decode(&wire.request_id, wire.r#ref.as_ref(), &self.parts().retention)
             .map_err(rejected)?;
         let action = if wire.stop { CatalogAction::Unshare } else { CatalogAction::Share };
@@ -97,9 +105,9 @@ impl ImageService for Api {
     async fn prune_images(
         &self,
         request: Request<v1::PruneImagesRequest>,
-    ) -> Answer<v1::PruneImagesResponse> {
-        let (call, wire) = Call::confined(request, DEFAULT_LONG_DEADLINE)?;
-        let (namespace, older_than) = convert::prune(&wire).map_err(rejected)?;
+    ) -> RpcResult<v1::PruneImagesResponse> {
+        let Confined { call, wire } = Call::confined(request, DEFAULT_LONG_DEADLINE)?;
+        let convert::Prune { namespace, older_than } = convert::prune(&wire).map_err(rejected)?;
         let (mut items, bytes) = self.read(None, call.deadline).await?.state.catalog_size(&namespace);
         loop {
             self.change_catalog(
@@ -110,11 +118,13 @@ impl ImageService for Api {
             .await?;
             let read = self.read(None, call.deadline).await?;
             let (items_left, bytes_left) = read.state.catalog_size(&namespace);
-            if items_left >= std::mem::replace(&mut items, items_left) || Instant::now() >= call.deadline {
+            // One command removes a limited number of items, so it is repeated until it removes none.
+            if items_left >= items || Instant::now() >= call.deadline {
                 let header = Some(self.header(&read));
                 let freed_bytes = bytes.saturating_sub(bytes_left);
                 return Ok(Response::new(v1::PruneImagesResponse { header, freed_bytes }));
             }
+            items = items_left;
         }
     }
 }

@@ -80,7 +80,7 @@ impl Api {
         self.image_content_on(state, namespace, digest, base).await
     }
 
-    /// The same for an image whose layers may be those of a `base` in another namespace.
+    /// Like [`Self::image_content`], for an image whose layers may be those of a `base` in another namespace.
     pub(super) async fn image_content_on(
         &self,
         state: &State,

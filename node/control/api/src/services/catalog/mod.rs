@@ -13,7 +13,7 @@ mod upload;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use sandkeeper_control_leader::wire::catalog_request;
+use sandkeeper_control_wire::catalog_request;
 use sandkeeper_proto::Reason;
 use sandkeeper_statemachine::{Actor, CatalogAction, Label, Rejection, State};
 use sandkeeper_store::Store;

@@ -29,14 +29,20 @@ const RENEWAL: Duration = Duration::from_nanos(UPLOAD_LEASE as u64 / 5);
 /// The content of a blob.
 pub(super) type Content = BoxStream<'static, Result<Bytes, Status>>;
 
+/// A blob that is stored and recorded.
+pub(super) struct Uploaded {
+    pub digest: BlobDigest,
+    pub size_bytes: u64,
+}
+
 impl Api {
-    /// Returns the blob's digest and size.
+    /// Stores a blob and records it.
     pub(super) async fn upload(
         &self,
         actor: Actor,
         new: NewBlob,
         content: Content,
-    ) -> Result<(BlobDigest, u64), Status> {
+    ) -> Result<Uploaded, Status> {
         let permit = self.begin_transfer(&new.namespace).await?;
         let upload = Upload { api: self.clone(), actor, new, object: Uuid::new_v4() };
         // The task releases the reserved quota even if the caller disconnects.
@@ -70,7 +76,7 @@ impl Upload {
         self.submit(BlobAction::Reserve { object: self.object, bytes, renew }).await
     }
 
-    async fn store(&self, mut content: Content) -> Result<(BlobDigest, u64), Status> {
+    async fn store(&self, mut content: Content) -> Result<Uploaded, Status> {
         // The store cannot be replaced while the upload is open.
         let state = self.api.read(None, Instant::now() + DEFAULT_DEADLINE).await?.state;
         let blob = BlobRef {
@@ -108,7 +114,7 @@ impl Upload {
         }
         let alias = self.new.alias.clone();
         self.submit(BlobAction::Commit { object: self.object, digest, bytes: size, alias }).await?;
-        Ok((digest, size))
+        Ok(Uploaded { digest, size_bytes: size })
     }
 }
 

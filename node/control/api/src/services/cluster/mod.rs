@@ -25,7 +25,7 @@ use super::Api;
 use super::call::{Call, DEFAULT_DEADLINE};
 use super::convert::{backups, cluster as convert, invalid};
 use super::scope::Scope;
-use super::status::{Answer, Problem, membership, rejected, unavailable};
+use super::status::{Problem, RpcResult, membership, rejected, unavailable};
 use super::volume::verify::inherited;
 use crate::access::audit;
 
@@ -119,7 +119,7 @@ impl Api {
     /// Asks all members for their digests at one revision, and returns whether another revision is worth trying.
     async fn compare(&self, revision: Revision, deadline: Instant) -> (Vec<v1::verify_response::Node>, bool) {
         let status = self.parts().raft.status();
-        let answers = join_all(status.members.iter().map(|member| async {
+        let responses = join_all(status.members.iter().map(|member| async {
             let raft = &self.parts().raft;
             let digests = if member.node_id == status.node_id {
                 raft.own_digests(revision, deadline).await
@@ -136,15 +136,14 @@ impl Api {
             (member.member.name.clone(), digests)
         }))
         .await;
-        let forgotten = answers.iter().any(|(_, answer)| matches!(answer, Err(NoDigests::Forgotten(_))));
-        let node = |(name, answer): (String, Result<Digests, NoDigests>)| {
-            convert::digests(name, answer.map_err(|why| why.to_string()))
-        };
-        (answers.into_iter().map(node).collect(), forgotten)
+        let forgotten =
+            responses.iter().any(|(_, response)| matches!(response, Err(NoDigests::Forgotten(_))));
+        let node = |(name, response): (String, Result<Digests, NoDigests>)| convert::digests(name, response);
+        (responses.into_iter().map(node).collect(), forgotten)
     }
 }
 
-/// Whether all nodes answered, at this revision, with the same digests.
+/// Whether all nodes responded, at this revision, with the same digests.
 fn identical(nodes: &[v1::verify_response::Node], revision: Revision) -> bool {
     let digests = |node: &v1::verify_response::Node| (node.history_digest.clone(), node.state_digest.clone());
     let first = nodes.first().map(digests);
@@ -156,9 +155,9 @@ fn identical(nodes: &[v1::verify_response::Node], revision: Revision) -> bool {
 
 /// Whether two nodes have different digests, which no retry can change.
 fn differ(nodes: &[v1::verify_response::Node]) -> bool {
-    let mut answered = nodes.iter().filter(|node| node.error.is_empty());
-    let Some(first) = answered.next() else { return false };
-    answered.any(|node| {
+    let mut responding = nodes.iter().filter(|node| node.error.is_empty());
+    let Some(first) = responding.next() else { return false };
+    responding.any(|node| {
         node.revision == first.revision
             && (node.history_digest != first.history_digest || node.state_digest != first.state_digest)
     })
@@ -168,19 +167,19 @@ fn differ(nodes: &[v1::verify_response::Node]) -> bool {
 impl ClusterService for Api {
     type BackupStream = backup::BackupStream;
 
-    async fn backup(&self, request: Request<v1::BackupRequest>) -> Answer<Self::BackupStream> {
-        let call = Call::of(&request, SNAPSHOT_DEADLINE)?;
+    async fn backup(&self, request: Request<v1::BackupRequest>) -> RpcResult<Self::BackupStream> {
+        let call = Call::from_request(&request, SNAPSHOT_DEADLINE)?;
         self.stream_backup(call).await.map(Response::new)
     }
 
     async fn set_backup_schedule(
         &self,
         request: Request<v1::SetBackupScheduleRequest>,
-    ) -> Answer<v1::SetBackupScheduleResponse> {
-        let call = Call::of(&request, DEFAULT_DEADLINE)?;
+    ) -> RpcResult<v1::SetBackupScheduleResponse> {
+        let call = Call::from_request(&request, DEFAULT_DEADLINE)?;
         let settings = request.get_ref().schedule.as_ref().map(backups::settings).transpose();
         let change = BackupChange::Scheduled(settings.map_err(rejected)?);
-        self.order(Command::Backup(Box::new(change)), &call).await?;
+        self.submit_idempotent(Command::Backup(Box::new(change)), &call).await?;
         let read = self.read(None, call.deadline).await?;
         Ok(Response::new(v1::SetBackupScheduleResponse {
             header: Some(self.header(&read)),
@@ -191,23 +190,23 @@ impl ClusterService for Api {
     async fn get_protection(
         &self,
         request: Request<v1::GetProtectionRequest>,
-    ) -> Answer<v1::GetProtectionResponse> {
-        self.protection(&Call::of(&request, DEFAULT_DEADLINE)?).await.map(Response::new)
+    ) -> RpcResult<v1::GetProtectionResponse> {
+        self.protection(&Call::from_request(&request, DEFAULT_DEADLINE)?).await.map(Response::new)
     }
 
     async fn set_protection(
         &self,
         request: Request<v1::SetProtectionRequest>,
-    ) -> Answer<v1::SetProtectionResponse> {
-        let call = Call::of(&request, DEFAULT_DEADLINE)?;
+    ) -> RpcResult<v1::SetProtectionResponse> {
+        let call = Call::from_request(&request, DEFAULT_DEADLINE)?;
         self.protect(&call, request.into_inner()).await.map(Response::new)
     }
 
     async fn install_keys(
         &self,
         request: Request<v1::InstallKeysRequest>,
-    ) -> Answer<v1::InstallKeysResponse> {
-        let call = Call::of(&request, DEFAULT_DEADLINE)?;
+    ) -> RpcResult<v1::InstallKeysResponse> {
+        let call = Call::from_request(&request, DEFAULT_DEADLINE)?;
         Box::pin(self.install(&call, request.into_inner())).await?;
         Ok(Response::new(v1::InstallKeysResponse {}))
     }
@@ -215,21 +214,21 @@ impl ClusterService for Api {
     async fn confirm_restore(
         &self,
         request: Request<v1::ConfirmRestoreRequest>,
-    ) -> Answer<v1::ConfirmRestoreResponse> {
-        let call = Call::of(&request, ADMIN_DEADLINE)?;
+    ) -> RpcResult<v1::ConfirmRestoreResponse> {
+        let call = Call::from_request(&request, ADMIN_DEADLINE)?;
         self.unless_stopped(Box::pin(self.confirm(request.get_ref().mode, &call))).await?.map(Response::new)
     }
 
     async fn review_restore(
         &self,
         request: Request<v1::ReviewRestoreRequest>,
-    ) -> Answer<v1::ReviewRestoreResponse> {
-        let call = Call::of(&request, ADMIN_DEADLINE)?;
+    ) -> RpcResult<v1::ReviewRestoreResponse> {
+        let call = Call::from_request(&request, ADMIN_DEADLINE)?;
         self.unless_stopped(Box::pin(self.review(request.get_ref().mode, &call))).await?.map(Response::new)
     }
 
-    async fn get_status(&self, request: Request<v1::GetStatusRequest>) -> Answer<v1::GetStatusResponse> {
-        let scope = Scope::of_request(&request);
+    async fn get_status(&self, request: Request<v1::GetStatusRequest>) -> RpcResult<v1::GetStatusResponse> {
+        let scope = Scope::from_request(&request);
         let parts = self.parts();
         let status = self.node_status();
         let leader = status.members.iter().find(|member| Some(member.node_id) == status.leader);
@@ -270,6 +269,7 @@ impl ClusterService for Api {
             agents_connected: parts.sessions.count() as u64,
             uptime_seconds: self.inner.started.elapsed().as_secs(),
             restored: cluster.and_then(|cluster| cluster.restored).map(|restored| {
+                // A caller with a namespace does not get these counts, so nothing is scanned for it.
                 let state =
                     if scope.namespace().is_none() { parts.raft.replica().state() } else { State::new() };
                 let blobs = inherited_blobs(&state).count();
@@ -294,16 +294,16 @@ impl ClusterService for Api {
     async fn list_members(
         &self,
         request: Request<v1::ListMembersRequest>,
-    ) -> Answer<v1::ListMembersResponse> {
-        let call = Call::of(&request, DEFAULT_DEADLINE)?;
+    ) -> RpcResult<v1::ListMembersResponse> {
+        let call = Call::from_request(&request, DEFAULT_DEADLINE)?;
         // After a read index this node's log holds every membership that was acknowledged.
         let read = self.read(request.into_inner().read, call.deadline).await?;
         let members = self.members();
         Ok(Response::new(v1::ListMembersResponse { header: Some(self.header(&read)), members }))
     }
 
-    async fn add_member(&self, request: Request<v1::AddMemberRequest>) -> Answer<v1::AddMemberResponse> {
-        let call = Call::of(&request, ADMIN_DEADLINE)?;
+    async fn add_member(&self, request: Request<v1::AddMemberRequest>) -> RpcResult<v1::AddMemberResponse> {
+        let call = Call::from_request(&request, ADMIN_DEADLINE)?;
         let address = request.into_inner().peer_address;
         audit::note(|subject| subject.member(&address));
         if let Err(error) = address.parse::<Address>() {
@@ -318,8 +318,8 @@ impl ClusterService for Api {
     async fn remove_member(
         &self,
         request: Request<v1::RemoveMemberRequest>,
-    ) -> Answer<v1::RemoveMemberResponse> {
-        let call = Call::of(&request, ADMIN_DEADLINE)?;
+    ) -> RpcResult<v1::RemoveMemberResponse> {
+        let call = Call::from_request(&request, ADMIN_DEADLINE)?;
         let member = request.into_inner().member;
         audit::note(|subject| subject.member(&member));
         if member.is_empty() {
@@ -329,15 +329,15 @@ impl ClusterService for Api {
         removed.map_err(|error| membership(&error))?;
         // Skip the read index, because this node may be the one that was removed.
         let members = self.members();
-        let gone = |other: &v1::Member| other.name != member && other.node_id != member;
-        Ok(Response::new(v1::RemoveMemberResponse { members: members.into_iter().filter(gone).collect() }))
+        let remains = |other: &v1::Member| other.name != member && other.node_id != member;
+        Ok(Response::new(v1::RemoveMemberResponse { members: members.into_iter().filter(remains).collect() }))
     }
 
     async fn transfer_leadership(
         &self,
         request: Request<v1::TransferLeadershipRequest>,
-    ) -> Answer<v1::TransferLeadershipResponse> {
-        let call = Call::of(&request, DEFAULT_DEADLINE)?;
+    ) -> RpcResult<v1::TransferLeadershipResponse> {
+        let call = Call::from_request(&request, DEFAULT_DEADLINE)?;
         let to = request.into_inner().to;
         audit::note(|subject| subject.member(&to));
         let raft = &self.parts().raft;
@@ -355,14 +355,14 @@ impl ClusterService for Api {
     async fn trigger_snapshot(
         &self,
         request: Request<v1::TriggerSnapshotRequest>,
-    ) -> Answer<v1::TriggerSnapshotResponse> {
-        let call = Call::of(&request, SNAPSHOT_DEADLINE)?;
+    ) -> RpcResult<v1::TriggerSnapshotResponse> {
+        let call = Call::from_request(&request, SNAPSHOT_DEADLINE)?;
         let snapshot_index = self.unless_stopped(self.snapshot(call.deadline)).await??;
         Ok(Response::new(v1::TriggerSnapshotResponse { snapshot_index, node: self.node_name() }))
     }
 
-    async fn verify(&self, request: Request<v1::VerifyRequest>) -> Answer<v1::VerifyResponse> {
-        let call = Call::of(&request, DEFAULT_DEADLINE)?;
+    async fn verify(&self, request: Request<v1::VerifyRequest>) -> RpcResult<v1::VerifyResponse> {
+        let call = Call::from_request(&request, DEFAULT_DEADLINE)?;
         let mut last = None;
         for _ in 0..COMPARISONS {
             let read = self.read(None, call.deadline).await?;
@@ -393,7 +393,9 @@ mod tests {
 
     #[test]
     fn only_equal_digests_of_all_at_one_revision_are_identical() {
-        let unreachable = || convert::digests("n".into(), Err("timed out waiting for a response".into()));
+        let unreachable = || {
+            convert::digests("n".into(), Err(NoDigests::Silent("timed out waiting for a response".into())))
+        };
         assert!(identical(&[node(5, 1), node(5, 1)], 5));
         assert!(!identical(&[node(5, 1), node(6, 1)], 5));
         assert!(!identical(&[node(5, 1), node(5, 2)], 5));

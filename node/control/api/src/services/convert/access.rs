@@ -6,14 +6,15 @@ use sandkeeper_proto::v1;
 use sandkeeper_statemachine::{
     AccessCommand, Grants, JoinTerms, Label, Rejection, Role, State, Timestamp, Token, TokenProof, TokenSpec,
 };
+use sandkeeper_vocabulary::nanos::{HOUR, MINUTE, SECOND};
+use sandkeeper_vocabulary::tokens;
 
 use super::{Fields, invalid};
-use crate::access::{JOIN_TOKEN_PREFIX, TOKEN_PREFIX};
 
 /// Long enough to copy a command to another machine.
-const DEFAULT_JOIN_TTL_NANOS: i64 = 15 * 60 * 1_000_000_000;
+const DEFAULT_JOIN_TTL_NANOS: i64 = 15 * MINUTE;
 /// Long enough to roll a new secret out.
-const DEFAULT_OVERLAP_NANOS: i64 = 60 * 60 * 1_000_000_000;
+const DEFAULT_OVERLAP_NANOS: i64 = HOUR;
 const ENTROPY_BYTES: usize = 32;
 
 const ROLES: [(Role, v1::Role); 7] = [
@@ -92,7 +93,7 @@ pub(crate) fn new_token(wire: &v1::CreateTokenRequest) -> Result<NewToken, Rejec
         max_uses: wire.max_uses.max(1),
         id: (!wire.join_id.is_empty()).then(|| wire.join_id.as_str().into()),
     });
-    let prefix = if is_join_token { JOIN_TOKEN_PREFIX } else { TOKEN_PREFIX };
+    let prefix = if is_join_token { tokens::JOIN_PREFIX } else { tokens::API_PREFIX };
     let secret = secret(&mut fields, prefix, &wire.name, &wire.entropy);
     let ttl = wire.ttl.map(signed_nanos);
     let namespace = fields.optional("namespace", &wire.namespace);
@@ -105,7 +106,7 @@ pub(crate) fn new_token(wire: &v1::CreateTokenRequest) -> Result<NewToken, Rejec
 pub(crate) fn rotated_token(wire: &v1::RotateTokenRequest) -> Result<NewToken, Rejection> {
     let name = token_name(&wire.name)?;
     let mut fields = Fields::default();
-    let secret = secret(&mut fields, TOKEN_PREFIX, &wire.name, &wire.entropy);
+    let secret = secret(&mut fields, tokens::API_PREFIX, &wire.name, &wire.entropy);
     let command = AccessCommand::RotateToken {
         name,
         hash: TokenProof::of(&secret).hash(),
@@ -132,5 +133,5 @@ fn secret(fields: &mut Fields, prefix: &str, name: &str, entropy: &[u8]) -> Stri
 }
 
 fn signed_nanos(wire: prost_types::Duration) -> i64 {
-    wire.seconds.saturating_mul(1_000_000_000).saturating_add(wire.nanos.into())
+    wire.seconds.saturating_mul(SECOND).saturating_add(wire.nanos.into())
 }

@@ -2,14 +2,15 @@
 
 use std::time::Duration;
 
-use sandkeeper_control_consensus::config::{BackupSchedule, DEFAULT_BACKUP_INTERVAL, DEFAULT_BACKUP_KEEP};
+use sandkeeper_control_consensus::wall_clock::nanos;
+use sandkeeper_control_settings::{BackupSchedule, DEFAULT_BACKUP_INTERVAL, DEFAULT_BACKUP_KEEP};
 use sandkeeper_proto::v1;
 use sandkeeper_proto::v1::BackupCondition;
 use sandkeeper_statemachine::{BACKUPS_SINCE, BackupSettings, Rejection, State, Timestamp};
 use sandkeeper_store::StoreUrl;
 
 use super::sandbox::create::duration;
-use super::{Fields, invalid, nanos};
+use super::{Fields, invalid};
 
 /// Beyond two intervals, a backup may be this late before it is overdue.
 const GRACE: Duration = Duration::from_mins(1);

@@ -9,36 +9,47 @@ use sandkeeper_statemachine::{
     BlobDigest, Build, BuildFailure, BuildInput, BuildProgress, BuilderNeeds, CreateSandbox, Label, Labels,
     NewBuild, Phase, Rejection, RequestId, State, Timestamp, WarmRange,
 };
+use sandkeeper_vocabulary::nanos::{HOUR, SECOND};
 use uuid::Uuid;
 
 use super::job::nanos_or;
-use super::paging::{PageSizes, Paging};
+use super::paging::{Page, PageSizes, Paging};
 use super::sandbox::create;
 use super::{Fields, template};
 
 const PAGE_SIZES: PageSizes = PageSizes { default: 100, max: 100 };
-const SECOND: i64 = 1_000_000_000;
-const HOUR: i64 = 3_600 * SECOND;
 /// The image of a build's sandbox, and of its templates until it has finished.
 const NO_IMAGE: &str = "scratch";
 const ULIMITS: [&str; 8] = ["core", "cpu", "data", "fsize", "memlock", "nofile", "nproc", "stack"];
 
-pub(crate) fn build_ref(wire: Option<v1::BuildRef>) -> Result<(Label, Uuid), Rejection> {
+/// Names a build.
+pub(crate) struct BuildRef {
+    pub namespace: Label,
+    pub id: Uuid,
+}
+
+pub(crate) fn build_ref(wire: Option<v1::BuildRef>) -> Result<BuildRef, Rejection> {
     let mut fields = Fields::default();
     let wire = wire.unwrap_or_default();
     let namespace = fields.label_or_default("ref.namespace", &wire.namespace);
     let id = wire.build_id.parse();
     fields.require(id.is_ok(), "ref.build_id", "must be a UUID");
-    fields.done().map(|()| (namespace, id.unwrap_or_default()))
+    fields.done().map(|()| BuildRef { namespace, id: id.unwrap_or_default() })
+}
+
+/// A decoded `StartBuildRequest`.
+pub(crate) struct BuildStart {
+    pub namespace: Label,
+    pub build: Box<NewBuild>,
 }
 
 /// Decodes a start whose template's secrets are sealed. The caller adds the request's blob and the build's secrets.
-pub(crate) fn start(wire: &v1::StartBuildRequest) -> Result<(Label, Box<NewBuild>), Rejection> {
+pub(crate) fn start(wire: &v1::StartBuildRequest) -> Result<BuildStart, Rejection> {
     let mut wanted = wire.r#ref.clone().unwrap_or_default();
     if wanted.build_id.is_empty() {
         wanted.build_id = Uuid::new_v4().to_string();
     }
-    let (namespace, id) = build_ref(Some(wanted))?;
+    let BuildRef { namespace, id } = build_ref(Some(wanted))?;
     let mut fields = Fields::default();
     fields.size(wire);
     let empty = v1::BuildRecipe::default();
@@ -90,7 +101,7 @@ pub(crate) fn start(wire: &v1::StartBuildRequest) -> Result<(Label, Box<NewBuild
         };
         let mut own = Fields::default();
         input.template = Some(template::spec(&mut own, Some(spec)));
-        fields.take_in("template_", own);
+        fields.merge("template_", own);
     }
     let mut sandbox = sandbox(&mut fields, wire.sandbox.clone().unwrap_or_default(), id);
     for login in wire.secrets.iter().flat_map(|secrets| secrets.registries.values()) {
@@ -109,7 +120,7 @@ pub(crate) fn start(wire: &v1::StartBuildRequest) -> Result<(Label, Box<NewBuild
         labels,
         input,
     };
-    fields.done().map(|()| (namespace, Box::new(new)))
+    fields.done().map(|()| BuildStart { namespace, build: Box::new(new) })
 }
 
 /// Checks the options of a build, and returns what they need of its agent.
@@ -171,11 +182,12 @@ fn sandbox(fields: &mut Fields, mut wire: v1::CreateSandboxRequest, id: Uuid) ->
         options: wire.options.take(),
         ..v1::CreateSandboxRequest::default()
     };
+    // The allowed fields are now cleared, so whatever still has a value is not allowed.
     wire.wait_for_capacity = false;
     let rule = "may set only resources, pool_ref, agent_selector, network, egress, runtime_class, capacity_timeout and options";
     fields.require(wire.encoded_len() == 0, "sandbox", rule);
     let mut own = Fields::default();
-    let create = create::what(&mut own, allowed, RequestId::Uuid(id));
+    let create = create::decode(&mut own, allowed, RequestId::Uuid(id));
     own.require(
         create.spec.template.options().always_pull.is_none(),
         "options.always_pull",
@@ -184,7 +196,7 @@ fn sandbox(fields: &mut Fields, mut wire: v1::CreateSandboxRequest, id: Uuid) ->
     let shows_limits = create.spec.template.options().show_limits.is_some();
     own.require(!shows_limits, "options.show_limits", "cannot be set for a build");
     own.require(create.wait <= Some(HOUR), "capacity_timeout", "must be at most 1 hour");
-    fields.take_in("sandbox.", own);
+    fields.merge("sandbox.", own);
     create
 }
 
@@ -203,6 +215,7 @@ pub(crate) fn build(state: &State, namespace: &Label, build: &Build) -> v1::Buil
         .result()
         .map_or(sandbox.and_then(|status| status.agent.as_ref()), |result| result.agent.as_ref());
     let status = match image {
+        // A build is complete only when its templates have no warm instance with the old image.
         Some(Ok(_)) if state.is_rolling_out_build(namespace, build) => v1::BuildStatus::Running,
         Some(Ok(_)) => v1::BuildStatus::Succeeded,
         Some(Err(_)) => v1::BuildStatus::Failed,
@@ -232,7 +245,10 @@ pub(crate) fn build(state: &State, namespace: &Label, build: &Build) -> v1::Buil
 }
 
 /// A decoded `ListBuildsRequest`. A position is a create time, which is unique.
-pub(crate) struct BuildQuery(Paging<i64>, Labels);
+pub(crate) struct BuildQuery {
+    paging: Paging<i64>,
+    labels: Labels,
+}
 
 impl BuildQuery {
     pub(crate) fn decode(wire: &v1::ListBuildsRequest) -> Result<Self, Rejection> {
@@ -240,19 +256,18 @@ impl BuildQuery {
         let size = PAGE_SIZES.choose(&mut fields, wire.page_size);
         let paging =
             Paging::decode(&mut fields, &wire.namespace, size, &wire.page_token, |token| token.parse().ok());
-        fields.done().map(|()| Self(paging, wire.labels.clone().into()))
+        fields.done().map(|()| Self { paging, labels: wire.labels.clone().into() })
     }
 
-    /// The page, and the token of the next one.
-    pub(crate) fn page(&self, state: &State) -> (Vec<v1::Build>, String) {
-        let Self(paging, labels) = self;
+    pub(crate) fn page(&self, state: &State) -> Page<v1::Build> {
+        let Self { paging, labels } = self;
         let namespaces = state.catalog_namespaces().filter(|namespace| paging.includes(namespace));
         let earlier = state.builds_before(namespaces, Timestamp(paging.after.unwrap_or(i64::MAX)));
-        let (page, token) = paging.scan(
+        let page = paging.scan(
             earlier,
             |(_, found)| found.labels.includes(labels),
             |(_, last)| last.created.0.to_string(),
         );
-        (page.into_iter().map(|(namespace, found)| build(state, namespace, found)).collect(), token)
+        page.map(|(namespace, found)| build(state, namespace, found))
     }
 }

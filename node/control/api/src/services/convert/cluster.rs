@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use sandkeeper_control_consensus::history::Digests;
+use sandkeeper_control_consensus::raft::digests::NoDigests;
 use sandkeeper_control_consensus::raft::node::{MemberHealth, MemberStatus, NodeStatus, Role};
 use sandkeeper_control_log::raft_types::NodeId;
 use sandkeeper_proto::v1;
@@ -38,7 +39,7 @@ pub(crate) fn member(
 }
 
 /// Encodes a member's digests, or the error that prevented reading them.
-pub(crate) fn digests(name: String, found: Result<Digests, String>) -> v1::verify_response::Node {
+pub(crate) fn digests(name: String, found: Result<Digests, NoDigests>) -> v1::verify_response::Node {
     match found {
         Ok(digests) => v1::verify_response::Node {
             name,
@@ -47,7 +48,7 @@ pub(crate) fn digests(name: String, found: Result<Digests, String>) -> v1::verif
             state_digest: digests.state.to_string(),
             error: String::new(),
         },
-        Err(error) => v1::verify_response::Node { name, error, ..Default::default() },
+        Err(error) => v1::verify_response::Node { name, error: error.to_string(), ..Default::default() },
     }
 }
 

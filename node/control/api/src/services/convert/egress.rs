@@ -51,15 +51,23 @@ pub(super) fn headers(fields: &mut Fields, wire: &[String]) -> Vec<EgressHeader>
         let secrets = rule.secrets().map(SmolStr::new).collect();
         let encoded = rule.is_encoded().then_some(());
         let header = EgressHeader { key: key.clone(), rule: rule.to_string(), encoded, secrets };
-        if headers.insert(key, header.clone()).is_some_and(|earlier| earlier != header) {
+        let replaced = headers.insert(key, header.clone());
+        if replaced.is_some_and(|earlier| earlier != header) {
             fields.refuse(&field, format!("sets the header {} for {} a second time", rule.name, rule.host));
         }
     }
     headers.into_values().collect()
 }
 
-/// Decodes a change of a policy. The namespace is None for the default policy.
-pub(crate) fn policy(wire: &v1::SetEgressPolicyRequest) -> Result<(Option<Label>, EgressCommand), Rejection> {
+/// A decoded `SetEgressPolicyRequest`.
+pub(crate) struct PolicyChange {
+    /// None for the default policy.
+    pub namespace: Option<Label>,
+    pub command: EgressCommand,
+}
+
+/// Decodes a change of a policy.
+pub(crate) fn policy(wire: &v1::SetEgressPolicyRequest) -> Result<PolicyChange, Rejection> {
     let mut fields = Fields::default();
     let namespace = fields.label_or_default("namespace", &wire.namespace);
     let reverse_forwarding = wire.reverse_forwarding.then_some(());
@@ -80,11 +88,15 @@ pub(crate) fn policy(wire: &v1::SetEgressPolicyRequest) -> Result<(Option<Label>
     let conflicts = wire.exempt && (wire.default_policy || rules.is_some());
     fields.require(!conflicts, "exempt", "cannot be combined with rules or default_policy");
     fields.done()?;
-    Ok(match (wire.default_policy, wire.exempt) {
-        (true, _) => (None, EgressCommand::SetDefaultPolicy(rules)),
-        (_, true) => (Some(namespace.clone()), EgressCommand::Exempt(namespace)),
-        _ => (Some(namespace.clone()), EgressCommand::SetPolicy { namespace, rules }),
-    })
+    if wire.default_policy {
+        return Ok(PolicyChange { namespace: None, command: EgressCommand::SetDefaultPolicy(rules) });
+    }
+    let command = if wire.exempt {
+        EgressCommand::Exempt(namespace.clone())
+    } else {
+        EgressCommand::SetPolicy { namespace: namespace.clone(), rules }
+    };
+    Ok(PolicyChange { namespace: Some(namespace), command })
 }
 
 /// Decodes the name of a secret.
@@ -127,14 +139,14 @@ pub(crate) fn secret(secret: &Secret) -> v1::Secret {
 
 /// Encodes the interception authorities, oldest first.
 pub(crate) fn authorities(state: &State) -> Vec<v1::EgressAuthority> {
-    const NAMED: usize = 1_000;
+    const MAX_NAMED_SANDBOXES: usize = 1_000;
     let earlier = state.earlier_authorities().map(|(replaced, authority)| v1::EgressAuthority {
         certificate: authority.certificate.clone(),
         current: false,
         sandbox_count: state.sandboxes_trusting(replaced).count() as u64,
         sandboxes: state
             .sandboxes_trusting(replaced)
-            .take(NAMED)
+            .take(MAX_NAMED_SANDBOXES)
             .map(|found| found.spec.name.to_string())
             .collect(),
     });

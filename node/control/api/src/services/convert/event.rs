@@ -2,7 +2,7 @@
 
 use sandkeeper_control_consensus::history::index::{namespace_of_kind, volume_of};
 use sandkeeper_control_consensus::history::topics::{Topic, namespace_of};
-use sandkeeper_control_leader::wire::allocated;
+use sandkeeper_control_wire::{host_ports, mode};
 use sandkeeper_proto::v1;
 use sandkeeper_statemachine::{
     AccessEvent, AgentId, BackupChange, CatalogChange, EgressEvent, Event, EventKind, Item, ItemKey,
@@ -60,18 +60,18 @@ impl Filter {
     ///
     /// # Errors
     /// Every violation.
-    pub(crate) fn of_list(wire: Option<&v1::EventFilter>) -> Result<Self, Rejection> {
+    pub(crate) fn for_list(wire: Option<&v1::EventFilter>) -> Result<Self, Rejection> {
         let mut filter = filter(wire)?;
-        let nothing = filter.sandbox.is_none() && filter.agent.is_none() && filter.namespace.is_none();
+        let lacks_subject = filter.sandbox.is_none() && filter.agent.is_none() && filter.namespace.is_none();
         let by_name = filter.name.is_some() || filter.volume.is_some();
         // The events about access have no subject, so only their types can select them.
         let access = v1::EventType::ClusterSecured..=v1::EventType::TokenRotated;
         let secrets = v1::EventType::SecretSet..=v1::EventType::SecretsReencrypted;
         let of_access = !filter.types.is_empty()
             && filter.types.iter().all(|kind| access.contains(kind) || secrets.contains(kind));
-        if nothing && !by_name && !of_access {
-            let whose = "must select a subject: sandbox_id, namespace and name, namespace and volume, agent_id, or namespace";
-            return Err(super::invalid("filter", whose));
+        if lacks_subject && !by_name && !of_access {
+            let rule = "must select a subject: sandbox_id, namespace and name, namespace and volume, agent_id, or namespace";
+            return Err(super::invalid("filter", rule));
         }
         if by_name {
             filter.namespace.get_or_insert_with(Label::default_name);
@@ -107,14 +107,13 @@ impl Filter {
     pub(crate) fn matches(&self, event: &Event) -> bool {
         let subject = &event.header.subject;
         let named = subject.sandbox.as_ref();
-        let is = |wanted: bool, found: Option<bool>| !wanted || found == Some(true);
-        is(self.sandbox.is_some(), named.map(|(id, _)| self.sandbox.as_ref() == Some(id)))
+        self.sandbox.as_ref().is_none_or(|wanted| named.is_some_and(|(id, _)| id == wanted))
             && self.namespace.as_ref().is_none_or(|wanted| namespace_of(event) == Some(wanted))
             && self.volume.as_ref().is_none_or(|wanted| {
                 volume_of(event).is_some_and(|name| name.base == wanted.base && name.kind == wanted.kind)
             })
-            && is(self.name.is_some(), named.map(|(_, name)| self.name.as_ref() == Some(&name.name)))
-            && is(self.agent.is_some(), Some(self.agent == subject.agent))
+            && self.name.as_ref().is_none_or(|wanted| named.is_some_and(|(_, name)| name.name == *wanted))
+            && (self.agent.is_none() || self.agent == subject.agent)
             && (self.types.is_empty() || self.types.contains(&event_type(&event.kind)))
     }
 }
@@ -268,7 +267,8 @@ pub(crate) fn event(revision: Revision, time: Timestamp, event: &Event) -> v1::E
     match &event.kind {
         EventKind::SandboxFailed { exit_code, .. } => wire.exit_code = *exit_code,
         EventKind::SandboxAllocated { connection, .. } => {
-            (wire.network, wire.host_ports) = allocated(connection);
+            wire.network = mode(connection.mode).into();
+            wire.host_ports = host_ports(connection);
         }
         EventKind::AgentDraining { deadline, terminate } => {
             let deadline = deadline.map_or(0, |time| time.0);
@@ -312,7 +312,7 @@ pub(crate) fn event(revision: Revision, time: Timestamp, event: &Event) -> v1::E
             }
             EventKind::SandboxLayerChanged { layer: None, .. } => wire.sandbox = Some(v1::Sandbox::default()),
             EventKind::SandboxUpdated(update) => {
-                let (changed, values) = sandbox::updated(update);
+                let sandbox::Updated { changed, values } = sandbox::updated(update);
                 wire.changed = changed;
                 wire.sandbox = Some(values);
                 if let Some(envs) = update.envs.as_ref().filter(|envs| !envs.unset.is_empty()) {

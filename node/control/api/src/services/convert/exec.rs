@@ -171,7 +171,7 @@ fn check_socket(fields: &mut Fields, task: &v1::SocketTask) {
             part.require(is_valid, "accept.listener_id", "must be the id of a listener");
         }
     }
-    fields.take_in("start.task.socket.", part);
+    fields.merge("start.task.socket.", part);
 }
 
 fn check_mode(fields: &mut Fields, field: &str, mode: Option<u32>) {
@@ -218,7 +218,7 @@ fn check_command(fields: &mut Fields, prefix: &str, command: &v1::ExecCommand) {
     check_user(&mut part, "user", &command.user);
     let are_modes = command.terminal_modes.keys().all(|code| (1..=LAST_TERMINAL_MODE).contains(code));
     part.require(are_modes, "terminal_modes", format!("must have opcodes from 1 to {LAST_TERMINAL_MODE}"));
-    fields.take_in(prefix, part);
+    fields.merge(prefix, part);
 }
 
 fn check_user(fields: &mut Fields, field: &str, user: &str) {

@@ -47,7 +47,7 @@ impl Fields {
     }
 
     /// Merges the violations of a part of the request, and prefixes their fields with `path`.
-    pub(crate) fn take_in(&mut self, path: &str, part: Self) {
+    pub(crate) fn merge(&mut self, path: &str, part: Self) {
         for found in part.violations {
             self.refuse(&format!("{path}{}", found.field), found.description);
         }

@@ -3,20 +3,22 @@
 use std::cell::LazyCell;
 use std::sync::Arc;
 
+use sandkeeper_control_consensus::wall_clock::nanos;
 use sandkeeper_control_leader::sessions::Session;
-use sandkeeper_control_leader::wire::incarnation;
+use sandkeeper_control_wire::incarnation;
 use sandkeeper_proto::v1;
 use sandkeeper_proto::v1::depart_agent_request::Step;
 use sandkeeper_statemachine::limits::MAX_TEXT_BYTES;
 use sandkeeper_statemachine::{
-    Actor, Agent, AgentId, AgentStatus, CallerId, Capabilities, Capacity, Command, Departure, DiskCapacity,
-    Drain, Incarnation, Phase, Rejection, Request, State,
+    Actor, Agent, AgentId, AgentStatus, CallerId, Capacity, Command, Departure, DiskCapacity, Drain,
+    Incarnation, Phase, Rejection, Request, State,
 };
+use sandkeeper_vocabulary::capabilities;
 
 use super::sandbox::create::duration;
 use super::sandbox::network;
 use super::sandbox::target::agent_id;
-use super::{Fields, Retention, invalid, nanos};
+use super::{Fields, Retention, invalid};
 
 /// Decodes a cordon.
 ///
@@ -28,12 +30,7 @@ pub(crate) fn cordon(
     retention: &Retention,
 ) -> Result<Request, Rejection> {
     let mut fields = Fields::default();
-    let bytes = wire.reason.len();
-    fields.require(
-        bytes <= MAX_TEXT_BYTES,
-        "reason",
-        format!("must have at most {MAX_TEXT_BYTES} bytes, has {bytes}"),
-    );
+    check_reason(&mut fields, &wire.reason);
     let command = |agent| Command::CordonAgent { agent, reason: wire.reason };
     about_agent(fields, &wire.request_id, &wire.agent_id, actor, retention, command)
 }
@@ -48,13 +45,8 @@ pub(crate) fn drain(
     retention: &Retention,
 ) -> Result<Request, Rejection> {
     let mut fields = Fields::default();
-    let bytes = wire.reason.len();
+    check_reason(&mut fields, &wire.reason);
     let terminate = wire.terminate;
-    fields.require(
-        bytes <= MAX_TEXT_BYTES,
-        "reason",
-        format!("must have at most {MAX_TEXT_BYTES} bytes, has {bytes}"),
-    );
     let deadline = wire.deadline.and_then(|deadline| {
         let at_once = deadline == prost_types::Duration::default();
         if at_once { Some(0) } else { duration(&mut fields, "deadline", &deadline) }
@@ -108,6 +100,15 @@ pub(crate) fn remove(
     about_agent(Fields::default(), &wire.request_id, &wire.agent_id, actor, retention, command)
 }
 
+fn check_reason(fields: &mut Fields, reason: &str) {
+    let bytes = reason.len();
+    fields.require(
+        bytes <= MAX_TEXT_BYTES,
+        "reason",
+        format!("must have at most {MAX_TEXT_BYTES} bytes, has {bytes}"),
+    );
+}
+
 fn about_agent(
     mut fields: Fields,
     request_id: &str,
@@ -155,7 +156,7 @@ pub fn agents<'a>(
         v1::Agent {
             drain,
             pinned_layers,
-            lacks_hardening: state.is_hardened() && !features.contains(Capabilities::UNPRIVILEGED_ROOT),
+            lacks_hardening: state.is_hardened() && !features.contains(capabilities::UNPRIVILEGED_ROOT),
             ..agent(record, state.disk_of(record), session(id).as_deref(), is_paused)
         }
     };
@@ -222,11 +223,7 @@ fn agent(agent: &Agent, disk: DiskCapacity, session: Option<&Session>, recovery_
         drain: None,
         pinned_layers: 0,
         lacks_hardening: false,
-        networks: spec
-            .networks
-            .iter()
-            .map(|mode| sandkeeper_control_leader::wire::mode(*mode).into())
-            .collect(),
+        networks: spec.networks.iter().map(|mode| sandkeeper_control_wire::mode(*mode).into()).collect(),
         port_range: Some(network::port_range(spec.port_range)),
         host_dirs: (capabilities.host_dirs().iter())
             .map(|dir| v1::HostDir {

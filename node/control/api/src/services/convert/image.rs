@@ -1,21 +1,22 @@
 //! Blobs and cluster images: decoding their requests, encoding them, and pages of them.
 
-use sandkeeper_control_leader::wire::catalog_request;
+use sandkeeper_control_wire::catalog_request;
 use sandkeeper_proto::v1;
 use sandkeeper_statemachine::{
     Actor, BlobDigest, CallerId, CatalogAction, FoundImage, ImageContent, ImageName, Label, MAX_BLOBS,
     Rejection, Request, State,
 };
+use sandkeeper_vocabulary::nanos::MINUTE;
 use smol_str::SmolStr;
 
 use super::job::nanos_or;
-use super::paging::{PageSizes, Paging};
+use super::paging::{Page, PageSizes, Paging};
 use super::{Fields, Retention};
 
 const PAGE_SIZES: PageSizes = PageSizes { default: 100, max: 500 };
 const MAX_ALIAS_BYTES: usize = 200;
 /// What a prune spares by default, in nanoseconds.
-const PRUNE_MARGIN: i64 = 600_000_000_000;
+const PRUNE_MARGIN: i64 = 10 * MINUTE;
 
 /// A decoded `UploadBlobStart`.
 pub(crate) struct NewBlob {
@@ -42,16 +43,29 @@ pub(crate) fn new_blob(wire: &v1::UploadBlobStart) -> Result<NewBlob, Rejection>
     fields.done().map(|()| new)
 }
 
-pub(crate) fn blob_name(wire: &v1::DownloadBlobRequest) -> Result<(Label, BlobDigest), Rejection> {
+/// Names a blob.
+pub(crate) struct BlobName {
+    pub namespace: Label,
+    pub digest: BlobDigest,
+}
+
+pub(crate) fn blob_name(wire: &v1::DownloadBlobRequest) -> Result<BlobName, Rejection> {
     let mut fields = Fields::default();
-    let name = (
-        fields.label_or_default("namespace", &wire.namespace),
-        fields.parsed("digest", &wire.digest).unwrap_or_default(),
-    );
+    let name = BlobName {
+        namespace: fields.label_or_default("namespace", &wire.namespace),
+        digest: fields.parsed("digest", &wire.digest).unwrap_or_default(),
+    };
     fields.done().map(|()| name)
 }
 
-pub(crate) fn kept_blobs(wire: &v1::KeepBlobsRequest) -> Result<(Label, Vec<SmolStr>), Rejection> {
+/// A decoded `KeepBlobsRequest`.
+pub(crate) struct KeptBlobs {
+    pub namespace: Label,
+    /// Digests or aliases.
+    pub names: Vec<SmolStr>,
+}
+
+pub(crate) fn kept_blobs(wire: &v1::KeepBlobsRequest) -> Result<KeptBlobs, Rejection> {
     let mut fields = Fields::default();
     let namespace = fields.label_or_default("namespace", &wire.namespace);
     let fits = wire.names.len() <= MAX_BLOBS && wire.names.iter().all(|name| name.len() <= MAX_ALIAS_BYTES);
@@ -60,16 +74,22 @@ pub(crate) fn kept_blobs(wire: &v1::KeepBlobsRequest) -> Result<(Label, Vec<Smol
         "names",
         format!("must have at most {MAX_BLOBS} names of at most {MAX_ALIAS_BYTES} bytes"),
     );
-    fields.done().map(|()| (namespace, wire.names.iter().map(SmolStr::new).collect()))
+    fields.done().map(|()| KeptBlobs { namespace, names: wire.names.iter().map(SmolStr::new).collect() })
 }
 
-/// The namespace of a prune, and its age limit in nanoseconds.
-pub(crate) fn prune(wire: &v1::PruneImagesRequest) -> Result<(Label, i64), Rejection> {
+/// A decoded `PruneImagesRequest`.
+pub(crate) struct Prune {
+    pub namespace: Label,
+    /// In nanoseconds.
+    pub older_than: i64,
+}
+
+pub(crate) fn prune(wire: &v1::PruneImagesRequest) -> Result<Prune, Rejection> {
     let mut fields = Fields::default();
     let namespace = fields.label_or_default("namespace", &wire.namespace);
     let age = nanos_or(wire.older_than, PRUNE_MARGIN);
     fields.require(age >= 0, "older_than", "must not be negative");
-    fields.done().map(|()| (namespace, age))
+    fields.done().map(|()| Prune { namespace, older_than: age })
 }
 
 /// Checks a reference that may have a digest, and returns its namespace.
@@ -158,8 +178,8 @@ impl ImageQuery {
         fields.done().map(|()| Self { paging, repository })
     }
 
-    /// The page, and the token of the next one.
-    pub(crate) fn page(&self, state: &State) -> (Vec<v1::Image>, String) {
+    pub(crate) fn page(&self, state: &State) -> Page<v1::Image> {
+        // Shared images come first. `first` is the namespace in which the page continues, once they are done.
         let (first, after) = self.paging.after.clone().unwrap_or_default();
         let shared = state.shared_images().filter(|image| first.is_none() && image.name > Some(&after));
         let namespaces = state.catalog_namespaces().filter(|namespace| self.paging.includes(namespace));

@@ -30,6 +30,8 @@ pub mod volume;
 use std::time::Duration;
 
 pub(crate) use fields::Fields;
+pub(crate) use paging::Page;
+use sandkeeper_control_consensus::wall_clock::nanos;
 use sandkeeper_proto::v1;
 use sandkeeper_statemachine::limits::Violation;
 use sandkeeper_statemachine::{CallerId, Rejection, RequestId, Revision};
@@ -56,11 +58,6 @@ impl Retention {
         let id = fields.parsed("request_id", text).unwrap_or(RequestId::Uuid(Uuid::nil()));
         CallerId { id, retention: nanos(self.caller) }
     }
-}
-
-/// Converts to nanoseconds, saturating.
-pub(crate) fn nanos(time: Duration) -> i64 {
-    i64::try_from(time.as_nanos()).unwrap_or(i64::MAX)
 }
 
 /// How fresh a read has to be.

@@ -7,7 +7,7 @@ use sandkeeper_statemachine::{
     Consumption, Label, Rejection, State, Timestamp, USAGE_DAY, USAGE_HOUR, USAGE_HOURLY_DAYS,
 };
 
-use super::paging::Paging;
+use super::paging::{Page, Paging};
 use super::{Fields, invalid, quota};
 
 const PAGE_NAMESPACES: usize = 1_000;
@@ -18,12 +18,12 @@ fn paging(fields: &mut Fields, namespace: &str, token: &str) -> Paging<Label> {
     Paging::decode(fields, namespace, PAGE_NAMESPACES, token, |token| token.parse().ok())
 }
 
-/// A page of all namespaces, or only a caller's `own`, and the token of the next page.
+/// A page of all namespaces, or only a caller's `own`.
 pub(crate) fn list(
     state: &State,
     own: Option<&Label>,
     token: &str,
-) -> Result<(Vec<v1::Namespace>, String), Rejection> {
+) -> Result<Page<v1::Namespace>, Rejection> {
     let mut fields = Fields::default();
     let paging = paging(&mut fields, "", token);
     fields.done()?;
@@ -65,18 +65,25 @@ pub(crate) fn usage(
             format!("hours are kept for {USAGE_HOURLY_DAYS} days; use days, or a later start"),
         ));
     }
+    // Each record ends on a whole step, or at the end of the period.
     let next =
         |time: &Timestamp| (*time < until).then(|| time.plus(step - time.0.rem_euclid(step)).min(until));
     let times: Vec<_> = std::iter::successors(Some(since), next).collect();
     paging.size = PAGE_RECORDS / times.len();
     let found = state.metered_namespaces(paging.start(|namespace, _| namespace));
-    let (page, next_page_token) =
-        paging.cut(found.take_while(|name| paging.includes(name)), ToString::to_string);
+    let page = paging.cut(found.take_while(|name| paging.includes(name)), ToString::to_string);
     let records = page
+        .items
         .into_iter()
         .flat_map(|namespace| times.windows(2).filter_map(|ends| record(state, namespace, ends[0], ends[1])))
         .collect();
-    Ok(v1::GetUsageResponse { header: None, since: since.0, until: until.0, records, next_page_token })
+    Ok(v1::GetUsageResponse {
+        header: None,
+        since: since.0,
+        until: until.0,
+        records,
+        next_page_token: page.next_token,
+    })
 }
 
 fn record(state: &State, namespace: &Label, start: Timestamp, end: Timestamp) -> Option<v1::UsageRecord> {

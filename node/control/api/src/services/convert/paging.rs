@@ -26,6 +26,20 @@ impl PageSizes {
     }
 }
 
+/// One page of a list.
+#[derive(Debug, PartialEq)]
+pub(crate) struct Page<T> {
+    pub items: Vec<T>,
+    /// Empty on the last page.
+    pub next_token: String,
+}
+
+impl<T> Page<T> {
+    pub(crate) fn map<U>(self, convert: impl FnMut(T) -> U) -> Page<U> {
+        Page { items: self.items.into_iter().map(convert).collect(), next_token: self.next_token }
+    }
+}
+
 /// The part of a list request that volumes, snapshots and templates have in common. `Key` is a position in the list.
 pub(super) struct Paging<Key> {
     pub(super) namespace: Option<Label>,
@@ -72,11 +86,11 @@ impl<Key: Ord + Clone> Paging<Key> {
         &self,
         mut items: impl Iterator<Item = T>,
         token: impl FnOnce(&T) -> String,
-    ) -> (Vec<T>, String) {
+    ) -> Page<T> {
         let page: Vec<T> = items.by_ref().take(self.size).collect();
         let more = page.len() == self.size && items.next().is_some();
-        let token = page.last().filter(|_| more).map(token).unwrap_or_default();
-        (page, token)
+        let next_token = page.last().filter(|_| more).map(token).unwrap_or_default();
+        Page { items: page, next_token }
     }
 
     /// Like [`Self::cut`], for the wanted items. A page also ends after [`MAX_EXAMINED`] items, so it may be short or empty.
@@ -85,12 +99,18 @@ impl<Key: Ord + Clone> Paging<Key> {
         mut items: impl Iterator<Item = T>,
         is_wanted: impl Fn(&T) -> bool,
         token: impl Fn(&T) -> String,
-    ) -> (Vec<T>, String) {
+    ) -> Page<T> {
         let mut last = None;
         let examined = items.by_ref().take(MAX_EXAMINED).inspect(|item| last = Some(*item));
-        let (page, next) = self.cut(examined.filter(is_wanted), &token);
-        let stopped_at = last.filter(|_| next.is_empty() && items.next().is_some());
-        (page, stopped_at.as_ref().map_or(next, token))
+        let mut page = self.cut(examined.filter(is_wanted), &token);
+        // If the limit has ended the page, the next one begins after the last item that was examined.
+        if let Some(last) = last
+            && page.next_token.is_empty()
+            && items.next().is_some()
+        {
+            page.next_token = token(&last);
+        }
+        page
     }
 }
 
@@ -104,8 +124,11 @@ mod tests {
         let end = 2 * MAX_EXAMINED + 10;
         let page =
             |first: usize| paging.scan(first..end, |item| [3, end - 1].contains(item), usize::to_string);
-        assert_eq!(page(0), (vec![3], (MAX_EXAMINED - 1).to_string()));
-        assert_eq!(page(MAX_EXAMINED), (vec![], (2 * MAX_EXAMINED - 1).to_string()));
-        assert_eq!(page(2 * MAX_EXAMINED), (vec![end - 1], String::new()));
+        assert_eq!(page(0), Page { items: vec![3], next_token: (MAX_EXAMINED - 1).to_string() });
+        assert_eq!(
+            page(MAX_EXAMINED),
+            Page { items: vec![], next_token: (2 * MAX_EXAMINED - 1).to_string() }
+        );
+        assert_eq!(page(2 * MAX_EXAMINED), Page { items: vec![end - 1], next_token: String::new() });
     }
 }

@@ -8,8 +8,15 @@ use sandkeeper_statemachine::{
 
 use super::Fields;
 
-/// Decodes a change. The namespace is None for the default quota.
-pub(crate) fn change(wire: &v1::SetQuotaRequest) -> Result<(Option<Label>, AccessCommand), Rejection> {
+/// A decoded `SetQuotaRequest`.
+pub(crate) struct Change {
+    /// None for the default quota.
+    pub namespace: Option<Label>,
+    pub command: AccessCommand,
+}
+
+/// Decodes a change.
+pub(crate) fn change(wire: &v1::SetQuotaRequest) -> Result<Change, Rejection> {
     let mut fields = Fields::default();
     let namespace = (!wire.default_quota).then(|| fields.label_or_default("namespace", &wire.namespace));
     fields.require(
@@ -21,10 +28,10 @@ pub(crate) fn change(wire: &v1::SetQuotaRequest) -> Result<(Option<Label>, Acces
     let asked = wire.rules.clone().unwrap_or_default();
     let mut unset = Unset { names: wire.unset.iter().map(String::as_str).collect(), conflicts: false };
     let change = QuotaChange {
-        sandboxes: unset.change("sandboxes", limits.sandboxes),
-        cpu_millis: unset.change("cpu_millis", limits.cpu_millis),
-        memory_bytes: unset.change("memory_bytes", limits.memory_bytes),
-        storage_bytes: unset.change("storage_bytes", limits.storage_bytes),
+        sandboxes: unset.take_change("sandboxes", limits.sandboxes),
+        cpu_millis: unset.take_change("cpu_millis", limits.cpu_millis),
+        memory_bytes: unset.take_change("memory_bytes", limits.memory_bytes),
+        storage_bytes: unset.take_change("storage_bytes", limits.storage_bytes),
     };
     let mut rules = RulesChange::default();
     for (kind, amounts, wire) in
@@ -32,21 +39,21 @@ pub(crate) fn change(wire: &v1::SetQuotaRequest) -> Result<(Option<Label>, Acces
     {
         let v1::SandboxAmounts { cpu_millis, memory_bytes, disk_bytes, ttl_seconds } =
             wire.unwrap_or_default();
-        amounts.cpu_millis = unset.change(&format!("{kind}.cpu_millis"), cpu_millis);
-        amounts.memory_bytes = unset.change(&format!("{kind}.memory_bytes"), memory_bytes);
-        amounts.disk_bytes = unset.change(&format!("{kind}.disk_bytes"), disk_bytes);
-        amounts.ttl_seconds = unset.change(&format!("{kind}.ttl_seconds"), ttl_seconds);
+        amounts.cpu_millis = unset.take_change(&format!("{kind}.cpu_millis"), cpu_millis);
+        amounts.memory_bytes = unset.take_change(&format!("{kind}.memory_bytes"), memory_bytes);
+        amounts.disk_bytes = unset.take_change(&format!("{kind}.disk_bytes"), disk_bytes);
+        amounts.ttl_seconds = unset.take_change(&format!("{kind}.ttl_seconds"), ttl_seconds);
     }
     rules.stop_on_expiry = asked.stop_on_expiry;
-    rules.max_build_disk_bytes = unset.change("max_build_disk_bytes", asked.max_build_disk_bytes);
+    rules.max_build_disk_bytes = unset.take_change("max_build_disk_bytes", asked.max_build_disk_bytes);
     let class = Some(asked.runtime_class).filter(|class| !class.is_empty());
-    rules.runtime_class = unset.change("runtime_class", class.map(Into::into));
+    rules.runtime_class = unset.take_change("runtime_class", class.map(Into::into));
     let templates = asked.templates.unwrap_or_default();
     let mut sdk = SdkDefaultsChange::default();
     sdk.warm_min = templates.warm_min;
     sdk.save_memory = templates.save_memory;
     let class = Some(templates.runtime_class).filter(|class| !class.is_empty());
-    sdk.runtime_class = unset.change("templates.runtime_class", class.map(Into::into));
+    sdk.runtime_class = unset.take_change("templates.runtime_class", class.map(Into::into));
     sdk.public_traffic = asked.public_traffic;
     rules.sdk = (sdk != SdkDefaultsChange::default()).then(|| Box::new(sdk));
     let known = "must contain only sandboxes, cpu_millis, memory_bytes and storage_bytes, runtime_class, \
@@ -65,7 +72,7 @@ pub(crate) fn change(wire: &v1::SetQuotaRequest) -> Result<(Option<Label>, Acces
             AccessCommand::ChangeQuota { namespace, change: changes.then(|| Box::new((change, rules))) }
         }
     };
-    Ok((namespace, command))
+    Ok(Change { namespace, command })
 }
 
 /// The names in `unset` that are not decoded yet.
@@ -76,7 +83,7 @@ struct Unset<'a> {
 
 impl Unset<'_> {
     #[allow(clippy::option_option, reason = "a change keeps, removes or sets a value")]
-    fn change<T>(&mut self, name: &str, value: Option<T>) -> Option<Option<T>> {
+    fn take_change<T>(&mut self, name: &str, value: Option<T>) -> Option<Option<T>> {
         let is_unset = self.names.contains(&name);
         self.names.retain(|other| *other != name);
         self.conflicts |= is_unset && value.is_some();

@@ -5,7 +5,7 @@ use sandkeeper_statemachine::{
     Label, Quota, Rejection, SshKey, SshKeyId, SshKeyOrigin, SshPublicKey, State, Timestamp,
 };
 
-use super::paging::{PageSizes, Paging};
+use super::paging::{Page, PageSizes, Paging};
 use super::{Fields, access, invalid};
 use crate::ssh_key::{fingerprint, parse};
 
@@ -50,8 +50,7 @@ impl KeyQuery {
         fields.done().map(|()| Self { namespace, paging })
     }
 
-    /// The page, and the token of the next one.
-    pub(crate) fn page(&self, state: &State, now: Timestamp) -> (Vec<v1::SshKey>, String) {
+    pub(crate) fn page(&self, state: &State, now: Timestamp) -> Page<v1::SshKey> {
         let keys = state.ssh_keys(self.namespace.as_ref(), self.paging.after, now);
         self.paging.cut(keys.map(key), |last| last.id.clone())
     }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::ops::Bound;
 
 use prost::Message;
-use sandkeeper_control_leader::wire::{duration, egress, resources, wire_options, wire_probe};
+use sandkeeper_control_wire::{duration, egress, resources, wire_options, wire_probe};
 use sandkeeper_proto::v1::create_sandbox_request::Expiry as WireExpiry;
 use sandkeeper_proto::v1::{self};
 use sandkeeper_statemachine::{
@@ -14,7 +14,7 @@ use sandkeeper_statemachine::{
 };
 use uuid::Uuid;
 
-use super::paging::{PageSizes, Paging};
+use super::paging::{Page, PageSizes, Paging};
 use super::sandbox::wire_failure_policy;
 use super::sandbox::{create, network, options};
 use super::{Fields, Retention, non_zero};
@@ -126,8 +126,8 @@ pub(super) fn spec(fields: &mut Fields, wire: Option<v1::CreateSandboxRequest>) 
         own.require(!is_set, field, "cannot be part of a template; set it when you create a sandbox");
     }
     let named = v1::CreateSandboxRequest { name: "template".to_owned(), ..wire };
-    let create = create::what(&mut own, named, RequestId::Uuid(Uuid::nil()));
-    fields.take_in("spec.", own);
+    let create = create::decode(&mut own, named, RequestId::Uuid(Uuid::nil()));
+    fields.merge("spec.", own);
     let (home, disk) = create.volumes.map_or((None, None), |volumes| (volumes.home, volumes.disk));
     TemplateSpec {
         instance: InstanceSpec {
@@ -158,7 +158,7 @@ pub(crate) fn template(template: &NamedTemplate, pool: PoolStatus) -> v1::Templa
         warm_max: template.warm.max,
         create_timestamp: template.created.0,
         revision: template.revision,
-        image_digest: sandkeeper_control_leader::wire::image_digest(&template.spec.instance.template),
+        image_digest: sandkeeper_control_wire::image_digest(&template.spec.instance.template),
         pool: Some(v1::WarmPoolStatus {
             target: pool.target,
             ready: pool.ready,
@@ -181,7 +181,7 @@ pub(crate) fn template(template: &NamedTemplate, pool: PoolStatus) -> v1::Templa
 /// The inverse of [`spec`], without the secrets. Clients edit it and send it back, so it must lose nothing else.
 fn wire_spec(spec: &TemplateSpec) -> v1::CreateSandboxRequest {
     let InstanceSpec { template, lifecycle, read_only_root, home, disk } = &spec.instance;
-    let (network, host_ports) = network::asked(&template.network);
+
     let owned = |volume: &OwnedVolume| v1::OwnedVolume {
         size_bytes: volume.size_bytes.unwrap_or_default(),
         from_snapshot: volume.from.as_ref().map(ToString::to_string).unwrap_or_default(),
@@ -200,8 +200,8 @@ fn wire_spec(spec: &TemplateSpec) -> v1::CreateSandboxRequest {
         failure_policy: wire_failure_policy(spec.failure_policy).into(),
         recovery_timeout_seconds: spec.recovery_timeout_seconds,
         agent_selector: (&template.agent_selector).into(),
-        network,
-        host_ports,
+        network: network::requested_mode(&template.network),
+        host_ports: network::requested_host_ports(&template.network),
         readiness: lifecycle.readiness.as_deref().map(wire_probe),
         start_timeout: lifecycle.start_timeout.map(duration),
         termination_grace: lifecycle.termination_grace.map(duration),
@@ -251,8 +251,7 @@ impl TemplateQuery {
         })
     }
 
-    /// The page, and the token of the next one.
-    pub(crate) fn page(&self, state: &State, now: Timestamp) -> (Vec<v1::Template>, String) {
+    pub(crate) fn page(&self, state: &State, now: Timestamp) -> Page<v1::Template> {
         let start = if self.include_shared {
             self.paging.after.clone().map_or(Bound::Unbounded, Bound::Excluded)
         } else {
@@ -265,13 +264,13 @@ impl TemplateQuery {
         let mut bytes = 0;
         for found in found.filter(|found| found.spec.labels.includes(&self.labels)) {
             if let Some(last) = page.last().filter(|_| page.len() == self.paging.size || bytes > PAGE_BYTES) {
-                let token = format!("{}/{}", last.namespace, last.name);
-                return (page, token);
+                let next_token = format!("{}/{}", last.namespace, last.name);
+                return Page { items: page, next_token };
             }
             let encoded = template(found, state.pool_status(found, now));
             bytes += encoded.encoded_len();
             page.push(encoded);
         }
-        (page, String::new())
+        Page { items: page, next_token: String::new() }
     }
 }

@@ -7,9 +7,9 @@ use futures::{StreamExt, stream};
 use sandkeeper_async::Backoff;
 use sandkeeper_proto::Reason;
 use sandkeeper_statemachine::{
-    AgentId, AgentStatus, Capabilities, Held, Label, NetworkMode, Phase, RequestId, Revision, SandboxId,
-    State,
+    AgentId, AgentStatus, Held, Label, NetworkMode, Phase, RequestId, Revision, SandboxId, State,
 };
+use sandkeeper_vocabulary::capabilities;
 use tokio::time::{Instant, sleep};
 use tonic::Status;
 
@@ -26,7 +26,7 @@ const LAST_PAUSE: Duration = Duration::from_millis(200);
 /// The most pings of one call that await a response.
 const CONCURRENT_PINGS: usize = 256;
 /// The most agents that a warning names.
-const NAMED: usize = 10;
+const MAX_NAMED_AGENTS: usize = 10;
 
 /// What one agent must confirm about a sandbox.
 struct Expectation {
@@ -47,7 +47,7 @@ fn expectations(state: &State, id: &SandboxId) -> Vec<Expectation> {
     let takes_plan = |held: &&Held| {
         let features = state.agent(&held.agent).map(|agent| &agent.spec.effective_capabilities().features);
         held.connection.mode == NetworkMode::Bridge
-            && (needs_plan || features.is_some_and(|features| features.contains(Capabilities::EGRESS_NAMES)))
+            && (needs_plan || features.is_some_and(|features| features.contains(capabilities::EGRESS_NAMES)))
     };
     sandbox
         .status
@@ -68,7 +68,7 @@ impl Api {
         deadline: Instant,
     ) -> Result<(), Status> {
         let reached = self.parts().raft.replica().reach_revision(revision, deadline).await;
-        reached.map_err(|error| wait(error, revision).of_request(request).status())?;
+        reached.map_err(|error| wait(error, revision).with_request_id(request).status())?;
         let Some(agent) = self.unconfirmed_agents(vec![id.clone()], deadline).await.pop_first() else {
             return Ok(());
         };
@@ -77,7 +77,7 @@ impl Api {
              confirmed them; until it does, the previous rules may apply; repeat the request to wait again"
         );
         let problem = Problem::new(Reason::EgressNotEnforced, text);
-        Err(problem.with("sandbox_id", id).with("agent_id", &agent).of_request(request).status())
+        Err(problem.with("sandbox_id", id).with("agent_id", &agent).with_request_id(request).status())
     }
 
     /// Waits for the sandboxes that use a secret, or else the policy, of a namespace. Without a namespace, it is the
@@ -101,12 +101,12 @@ impl Api {
         if agents.is_empty() {
             return String::new();
         }
-        let named: Vec<_> = agents.iter().take(NAMED).map(AgentId::as_str).collect();
+        let named: Vec<_> = agents.iter().take(MAX_NAMED_AGENTS).map(AgentId::as_str).collect();
         format!(
             "the change is recorded, but these agents have not confirmed it: {}{}; until they do, their sandboxes \
              may use the previous {}",
             named.join(", "),
-            if agents.len() > NAMED { " and more" } else { "" },
+            if agents.len() > MAX_NAMED_AGENTS { " and more" } else { "" },
             if secret.is_some() { "value" } else { "policy" }
         )
     }
@@ -120,8 +120,8 @@ impl Api {
         loop {
             let pings = stream::iter(ids).map(|id| self.unconfirmed_agent(id, deadline));
             let results: Vec<_> = pings.buffer_unordered(CONCURRENT_PINGS).collect().await;
-            let agents: BTreeSet<AgentId>;
-            (ids, agents) = results.into_iter().flatten().unzip();
+            let (unconfirmed, agents): (_, BTreeSet<AgentId>) = results.into_iter().flatten().unzip();
+            ids = unconfirmed;
             let may_respond = self.parts().raft.replica().look(|view| {
                 agents
                     .iter()
@@ -147,8 +147,10 @@ impl Api {
                 }
                 None => None,
             };
-            if !pong.is_some_and(|pong| pong.terms.map_or(!may_start, |terms| terms.egress_digest == digest))
-            {
+            // An agent without the sandbox has nothing to enforce, unless a create may still reach it.
+            let is_confirmed =
+                pong.is_some_and(|pong| pong.terms.map_or(!may_start, |terms| terms.egress_digest == digest));
+            if !is_confirmed {
                 if let Some(session) = session {
                     session.hurry(&id);
                 }

@@ -3,20 +3,20 @@
 mod confirm;
 mod reencrypt;
 
-use sandkeeper_control_leader::wire::egress_rules;
+use sandkeeper_control_wire::egress_rules;
 use sandkeeper_proto::v1;
 use sandkeeper_proto::v1::egress_service_server::EgressService;
 use sandkeeper_proto::v1::exec_task::Task;
 use sandkeeper_proto::v1::secret_service_server::SecretService;
-use sandkeeper_statemachine::{
-    AccessCommand, CallerId, Capabilities, EgressCommand, EgressRules, Label, Rejection,
-};
+use sandkeeper_statemachine::{AccessCommand, CallerId, EgressCommand, EgressRules, Label, Rejection};
+use sandkeeper_vocabulary::capabilities;
 use tonic::{Request, Response, Status};
 
 use super::call::{Call, DEFAULT_DEADLINE};
 use super::convert::sandbox::target::only_sandbox_ref;
 use super::convert::{Fields, egress as convert};
-use super::status::{Answer, rejected};
+use super::scope::Confined;
+use super::status::{RpcResult, rejected};
 use super::{Api, Read};
 
 impl Api {
@@ -27,14 +27,14 @@ impl Api {
         id: Option<CallerId>,
         command: EgressCommand,
     ) -> Result<Read, Status> {
-        Ok(self.change_access(call, id, AccessCommand::Egress(command)).await?.1)
+        self.change_access(call, id, AccessCommand::Egress(command)).await
     }
 }
 
 #[sandkeeper_macros::service]
 impl SecretService for Api {
-    async fn set_secret(&self, request: Request<v1::SetSecretRequest>) -> Answer<v1::SetSecretResponse> {
-        let (call, wire) = Call::confined(request, DEFAULT_DEADLINE)?;
+    async fn set_secret(&self, request: Request<v1::SetSecretRequest>) -> RpcResult<v1::SetSecretResponse> {
+        let Confined { call, wire } = Call::confined(request, DEFAULT_DEADLINE)?;
         let mut fields = Fields::default();
         let mut new = convert::new_secret(&mut fields, &wire);
         let caller = self.parts().retention.caller_id(&mut fields, &wire.request_id);
@@ -54,8 +54,8 @@ impl SecretService for Api {
     async fn list_secrets(
         &self,
         request: Request<v1::ListSecretsRequest>,
-    ) -> Answer<v1::ListSecretsResponse> {
-        let (call, wire) = Call::confined(request, DEFAULT_DEADLINE)?;
+    ) -> RpcResult<v1::ListSecretsResponse> {
+        let Confined { call, wire } = Call::confined(request, DEFAULT_DEADLINE)?;
         let mut fields = Fields::default();
         let namespace = fields.label_or_default("namespace", &wire.namespace);
         fields.done().map_err(rejected)?;
@@ -67,8 +67,8 @@ impl SecretService for Api {
     async fn delete_secret(
         &self,
         request: Request<v1::DeleteSecretRequest>,
-    ) -> Answer<v1::DeleteSecretResponse> {
-        let (call, wire) = Call::confined(request, DEFAULT_DEADLINE)?;
+    ) -> RpcResult<v1::DeleteSecretResponse> {
+        let Confined { call, wire } = Call::confined(request, DEFAULT_DEADLINE)?;
         let mut fields = Fields::default();
         let namespace = fields.label_or_default("namespace", &wire.namespace);
         let name = convert::secret_name(&mut fields, &wire.name);
@@ -84,8 +84,8 @@ impl SecretService for Api {
     async fn list_secrets_keys(
         &self,
         request: Request<v1::ListSecretsKeysRequest>,
-    ) -> Answer<v1::ListSecretsKeysResponse> {
-        let call = Call::of(&request, DEFAULT_DEADLINE)?;
+    ) -> RpcResult<v1::ListSecretsKeysResponse> {
+        let call = Call::from_request(&request, DEFAULT_DEADLINE)?;
         let keys = self.secret_keys()?;
         let read = self.read(None, call.deadline).await?;
         let keys = read.scan(move |state| Ok(keys.usage(state))).await?;
@@ -95,8 +95,8 @@ impl SecretService for Api {
     async fn reencrypt_secrets(
         &self,
         request: Request<v1::ReencryptSecretsRequest>,
-    ) -> Answer<v1::ReencryptSecretsResponse> {
-        let call = Call::of(&request, DEFAULT_DEADLINE)?;
+    ) -> RpcResult<v1::ReencryptSecretsResponse> {
+        let call = Call::from_request(&request, DEFAULT_DEADLINE)?;
         Ok(Response::new(v1::ReencryptSecretsResponse { done: self.reencrypt(&call).await? }))
     }
 }
@@ -106,9 +106,9 @@ impl EgressService for Api {
     async fn set_egress_policy(
         &self,
         request: Request<v1::SetEgressPolicyRequest>,
-    ) -> Answer<v1::SetEgressPolicyResponse> {
-        let (call, wire) = Call::confined(request, DEFAULT_DEADLINE)?;
-        let (namespace, command) = convert::policy(&wire).map_err(rejected)?;
+    ) -> RpcResult<v1::SetEgressPolicyResponse> {
+        let Confined { call, wire } = Call::confined(request, DEFAULT_DEADLINE)?;
+        let convert::PolicyChange { namespace, command } = convert::policy(&wire).map_err(rejected)?;
         let read = self.change_egress(&call, None, command).await?;
         let header = Some(self.header(&read));
         let warning = self.confirm_dependents(read.state, namespace.as_ref(), None, call.deadline).await;
@@ -118,8 +118,8 @@ impl EgressService for Api {
     async fn list_egress_policies(
         &self,
         request: Request<v1::ListEgressPoliciesRequest>,
-    ) -> Answer<v1::ListEgressPoliciesResponse> {
-        let (call, wire) = Call::confined(request, DEFAULT_DEADLINE)?;
+    ) -> RpcResult<v1::ListEgressPoliciesResponse> {
+        let Confined { call, wire } = Call::confined(request, DEFAULT_DEADLINE)?;
         let mut fields = Fields::default();
         let wanted: Option<Label> = fields.optional("namespace", &wire.namespace);
         fields.done().map_err(rejected)?;
@@ -158,8 +158,8 @@ impl EgressService for Api {
     async fn list_egress_authorities(
         &self,
         request: Request<v1::ListEgressAuthoritiesRequest>,
-    ) -> Answer<v1::ListEgressAuthoritiesResponse> {
-        let call = Call::of(&request, DEFAULT_DEADLINE)?;
+    ) -> RpcResult<v1::ListEgressAuthoritiesResponse> {
+        let call = Call::from_request(&request, DEFAULT_DEADLINE)?;
         let read = self.read(None, call.deadline).await?;
         let authorities = read.scan(|state| Ok(convert::authorities(state))).await?;
         Ok(Response::new(v1::ListEgressAuthoritiesResponse { header: Some(self.header(&read)), authorities }))
@@ -168,8 +168,8 @@ impl EgressService for Api {
     async fn rotate_egress_authority(
         &self,
         request: Request<v1::RotateEgressAuthorityRequest>,
-    ) -> Answer<v1::RotateEgressAuthorityResponse> {
-        let call = Call::of(&request, DEFAULT_DEADLINE)?;
+    ) -> RpcResult<v1::RotateEgressAuthorityResponse> {
+        let call = Call::from_request(&request, DEFAULT_DEADLINE)?;
         self.secret_keys()?;
         let new = self
             .parts()
@@ -183,14 +183,14 @@ impl EgressService for Api {
     async fn get_egress_log(
         &self,
         request: Request<v1::GetEgressLogRequest>,
-    ) -> Answer<v1::GetEgressLogResponse> {
-        let (call, wire) = Call::confined(request, DEFAULT_DEADLINE)?;
+    ) -> RpcResult<v1::GetEgressLogResponse> {
+        let Confined { call, wire } = Call::confined(request, DEFAULT_DEADLINE)?;
         let wanted = only_sandbox_ref(wire.r#ref.as_ref()).map_err(rejected)?;
         let state = self.read(None, call.deadline).await?.state;
         let sandbox = call.scope().find(&state, &wanted).map_err(rejected)?;
         let agent = sandbox.status.agent.as_ref().and_then(|agent| state.agent(agent));
         if agent.is_some_and(|agent| {
-            !agent.spec.effective_capabilities().features.contains(Capabilities::EGRESS_NAMES)
+            !agent.spec.effective_capabilities().features.contains(capabilities::EGRESS_NAMES)
         }) {
             // It has no proxy, and may not know the task.
             return Ok(Response::new(v1::GetEgressLogResponse { log: Some(v1::EgressLog::default()) }));

@@ -15,7 +15,7 @@ use tonic::{Request, Response, Status};
 use super::Api;
 use super::call::{Call, DEFAULT_DEADLINE};
 use super::convert::event::{Filter, filter};
-use super::scope::{Namespaced, Scope};
+use super::scope::{Confined, Namespaced, Scope};
 use super::status::{history as history_status, rejected};
 
 #[sandkeeper_macros::service]
@@ -26,7 +26,7 @@ impl EventService for Api {
         &self,
         request: Request<v1::WatchEventsRequest>,
     ) -> Result<Response<Self::WatchEventsStream>, Status> {
-        let scope = Scope::of_request(&request);
+        let scope = Scope::from_request(&request);
         let mut request = request.into_inner();
         // A client that sets no filter may take a gap for lost events, although its namespace causes it.
         let marks_gaps = scope.namespace().is_some()
@@ -41,8 +41,8 @@ impl EventService for Api {
         &self,
         request: Request<v1::ListEventsRequest>,
     ) -> Result<Response<v1::ListEventsResponse>, Status> {
-        let (call, request) = Call::confined(request, DEFAULT_DEADLINE)?;
-        let filter = Filter::of_list(request.filter.as_ref()).map_err(rejected)?;
+        let Confined { call, wire: request } = Call::confined(request, DEFAULT_DEADLINE)?;
+        let filter = Filter::for_list(request.filter.as_ref()).map_err(rejected)?;
         let limit = list_limit(request.limit).map_err(rejected)?;
         let read = self.read(request.read, call.deadline).await?;
         if filter.volume.is_some() && read.state.cluster_version() < VOLUMES_SINCE {

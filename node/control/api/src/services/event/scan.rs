@@ -195,7 +195,7 @@ impl Searcher {
         let Some(others) = &self.others else { return Ok(collected.end(true)) };
         let limit = (limit - collected.newest_first.len()) as u32;
         let request = FindEventsRequest { filter: Some(filter.to_wire()), before_revision: oldest, limit };
-        let older = match elsewhere(others, &request, deadline.min(Instant::now() + PEER_TIMEOUT)).await {
+        let older = match ask_peers(others, &request, deadline.min(Instant::now() + PEER_TIMEOUT)).await {
             // Peers may have more, but the local events are still worth returning.
             Err(HistoryError::NotYet { .. }) if !collected.newest_first.is_empty() => {
                 return Ok(collected.end(true));
@@ -228,7 +228,7 @@ impl Searcher {
 
     /// Searches only the local history, for a peer.
     async fn for_peer(&self, request: FindEventsRequest) -> Result<FindEventsResponse, Status> {
-        let filter = Filter::of_list(request.filter.as_ref()).map_err(rejected)?;
+        let filter = Filter::for_list(request.filter.as_ref()).map_err(rejected)?;
         let limit = list_limit(request.limit).map_err(rejected)?;
         let mut collected = Collected::new(&filter, limit);
         let newest = request.before_revision.saturating_sub(1);
@@ -255,33 +255,34 @@ impl EventFinder for Searcher {
 }
 
 /// Returns the first complete response from a peer, or else the one that reaches back furthest.
-async fn elsewhere(
+async fn ask_peers(
     others: &OtherNodes,
     request: &FindEventsRequest,
     deadline: Instant,
 ) -> Result<FindEventsResponse, HistoryError> {
     let asked = others.all().into_iter().map(|(id, member)| async move {
-        let answer = async {
+        let response = async {
             others.client(id, &member)?.find_events(request.clone()).await.map_err(|status| reason(&status))
         };
-        let answer = timeout_at(deadline, answer)
+        let response = timeout_at(deadline, response)
             .await
             .unwrap_or_else(|_| Err("timed out waiting for a response".to_owned()));
-        answer.map(tonic::Response::into_inner).map_err(|why| format!("{}: {why}", member.name))
+        response.map(tonic::Response::into_inner).map_err(|why| format!("{}: {why}", member.name))
     });
-    let mut answers: FuturesUnordered<_> = asked.collect();
-    let nothing =
+    let mut responses: FuturesUnordered<_> = asked.collect();
+    let mut best =
         FindEventsResponse { truncated: true, oldest_revision: request.before_revision, events: Vec::new() };
-    let mut best = nothing;
+
     let mut silent = Vec::new();
-    while let Some(answer) = answers.next().await {
-        match answer {
-            Ok(answer) if !answer.truncated => return Ok(answer),
-            Ok(answer) if answer.oldest_revision < best.oldest_revision => best = answer,
+    while let Some(response) = responses.next().await {
+        match response {
+            Ok(response) if !response.truncated => return Ok(response),
+            Ok(response) if response.oldest_revision < best.oldest_revision => best = response,
             Ok(_) => {}
             Err(why) => silent.push(why),
         }
     }
+    // While a silent peer may have the history, an empty list would wrongly say that there are no such events.
     match others.nowhere(best.oldest_revision, &silent) {
         not_yet @ HistoryError::NotYet { .. } if best.events.is_empty() => Err(not_yet),
         _ => Ok(best),
@@ -343,7 +344,7 @@ mod tests {
         let searcher = searcher(history, &directory);
         searcher.index.fill(&world.applied(), 4).unwrap();
         let types = async |wire| {
-            let filter = Filter::of_list(Some(&wire)).unwrap();
+            let filter = Filter::for_list(Some(&wire)).unwrap();
             let found = searcher.events(world.state.revision(), &filter, 100, soon()).await.unwrap();
             found.events.iter().map(v1::Event::r#type).collect::<Vec<_>>()
         };

@@ -16,8 +16,8 @@ use futures::{StreamExt, stream};
 use prost::Message;
 use sandkeeper_control_consensus::history::topics::Topic;
 use sandkeeper_control_consensus::history::{AppliedEntry, History, HistoryError};
-use sandkeeper_control_consensus::metrics::Metrics;
 use sandkeeper_control_consensus::replica::WaitError;
+use sandkeeper_control_metrics::Metrics;
 use sandkeeper_failpoints::{Bug, planted};
 use sandkeeper_proto::Reason;
 use sandkeeper_proto::encoded::WatchEventsResponse;
@@ -91,6 +91,7 @@ impl Api {
         if next > parts.raft.replica().revision() + 1 {
             self.check_not_ahead(next).await?;
         }
+        // Only tests plant this bug, to prove that they notice a lost event.
         let missed = planted(Bug::WatchMissesFirst) && from > 1 && from <= parts.raft.replica().revision();
         let next = next + u64::from(missed);
         if next < history.oldest_revision() && !planted(Bug::WatchSkipsAtCompaction) {

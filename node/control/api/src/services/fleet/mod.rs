@@ -14,9 +14,9 @@ use tonic::{Request, Response, Status};
 use super::Api;
 use super::call::{Call, DEFAULT_DEADLINE};
 use super::catalog::speaks_for;
-use super::convert::{fleet as convert, invalid};
+use super::convert::{Page, fleet as convert, invalid};
 use super::sandbox::scan::MAX_PAGE_BYTES;
-use super::status::{self, Answer, fault, rejected};
+use super::status::{self, RpcResult, fault, rejected};
 use crate::access::Caller;
 
 impl Api {
@@ -59,19 +59,19 @@ impl Api {
     }
 }
 
-/// Returns at most `size` agents that fit into one response, and the next page's token, if any.
-fn page(agents: impl Iterator<Item = v1::Agent>, size: usize) -> (Vec<v1::Agent>, String) {
+/// Returns at most `size` agents that fit into one response.
+fn page(agents: impl Iterator<Item = v1::Agent>, size: usize) -> Page<v1::Agent> {
     let mut page = Vec::<v1::Agent>::new();
     let mut bytes = 0;
     for agent in agents {
         if let Some(last) = page.last().filter(|_| page.len() >= size || bytes >= MAX_PAGE_BYTES) {
-            let token = last.agent_id.clone();
-            return (page, token);
+            let next_token = last.agent_id.clone();
+            return Page { items: page, next_token };
         }
         bytes += agent.encoded_len();
         page.push(agent);
     }
-    (page, String::new())
+    Page { items: page, next_token: String::new() }
 }
 
 /// The first agents in this order: LOST, unschedulable, and the rest, each by id.
@@ -86,15 +86,18 @@ fn most_urgent(state: &State, count: u32) -> Vec<&Agent> {
 
 #[sandkeeper_macros::service]
 impl FleetService for Api {
-    async fn list_agents(&self, request: Request<v1::ListAgentsRequest>) -> Answer<v1::ListAgentsResponse> {
-        let call = Call::of(&request, DEFAULT_DEADLINE)?;
+    async fn list_agents(
+        &self,
+        request: Request<v1::ListAgentsRequest>,
+    ) -> RpcResult<v1::ListAgentsResponse> {
+        let call = Call::from_request(&request, DEFAULT_DEADLINE)?;
         let v1::ListAgentsRequest { read, page_size, page_token } = request.into_inner();
         let after = (!page_token.is_empty()).then(|| page_token.parse()).transpose();
         let after: Option<AgentId> =
             after.map_err(|_| rejected(invalid("page_token", "is not a token returned by a list call")))?;
         let size = if page_size == 0 { usize::MAX } else { page_size as usize };
         let read = self.read(read, call.deadline).await?;
-        let (agents, next_page_token) =
+        let Page { items: agents, next_token: next_page_token } =
             page(self.describe_agents(&read.state, read.state.agents_after(after.as_ref())), size);
         Ok(Response::new(v1::ListAgentsResponse {
             header: Some(self.header(&read)),
@@ -103,8 +106,8 @@ impl FleetService for Api {
         }))
     }
 
-    async fn get_agent(&self, request: Request<v1::GetAgentRequest>) -> Answer<v1::GetAgentResponse> {
-        let call = Call::of(&request, DEFAULT_DEADLINE)?;
+    async fn get_agent(&self, request: Request<v1::GetAgentRequest>) -> RpcResult<v1::GetAgentResponse> {
+        let call = Call::from_request(&request, DEFAULT_DEADLINE)?;
         let request = request.into_inner();
         let id = convert::only_agent_id(&request.agent_id).map_err(rejected)?;
         let read = self.read(request.read, call.deadline).await?;
@@ -116,13 +119,13 @@ impl FleetService for Api {
     async fn get_capacity(
         &self,
         request: Request<v1::GetCapacityRequest>,
-    ) -> Answer<v1::GetCapacityResponse> {
-        let call = Call::of(&request, DEFAULT_DEADLINE)?;
+    ) -> RpcResult<v1::GetCapacityResponse> {
+        let call = Call::from_request(&request, DEFAULT_DEADLINE)?;
         let v1::GetCapacityRequest { read, max_agents } = request.into_inner();
         let read = self.read(read, call.deadline).await?;
         let state = &read.state;
         let shown = max_agents.map_or_else(|| state.agents().collect(), |count| most_urgent(state, count));
-        let (agents, _) = page(self.describe_agents(state, shown), usize::MAX);
+        let agents = page(self.describe_agents(state, shown), usize::MAX).items;
         let lost = state.agents().filter(|agent| agent.status == AgentStatus::Lost);
         Ok(Response::new(v1::GetCapacityResponse {
             header: Some(self.header(&read)),
@@ -136,8 +139,8 @@ impl FleetService for Api {
     async fn cordon_agent(
         &self,
         request: Request<v1::CordonAgentRequest>,
-    ) -> Answer<v1::CordonAgentResponse> {
-        let call = Call::of(&request, DEFAULT_DEADLINE)?;
+    ) -> RpcResult<v1::CordonAgentResponse> {
+        let call = Call::from_request(&request, DEFAULT_DEADLINE)?;
         let command = convert::cordon(request.into_inner(), call.actor, &self.parts().retention);
         let (header, agent) = self.change_agent(command.map_err(rejected)?, call.deadline).await?;
         Ok(Response::new(v1::CordonAgentResponse { header, agent }))
@@ -146,15 +149,18 @@ impl FleetService for Api {
     async fn uncordon_agent(
         &self,
         request: Request<v1::UncordonAgentRequest>,
-    ) -> Answer<v1::UncordonAgentResponse> {
-        let call = Call::of(&request, DEFAULT_DEADLINE)?;
+    ) -> RpcResult<v1::UncordonAgentResponse> {
+        let call = Call::from_request(&request, DEFAULT_DEADLINE)?;
         let command = convert::uncordon(&request.into_inner(), call.actor, &self.parts().retention);
         let (header, agent) = self.change_agent(command.map_err(rejected)?, call.deadline).await?;
         Ok(Response::new(v1::UncordonAgentResponse { header, agent }))
     }
 
-    async fn drain_agent(&self, request: Request<v1::DrainAgentRequest>) -> Answer<v1::DrainAgentResponse> {
-        let call = Call::of(&request, DEFAULT_DEADLINE)?;
+    async fn drain_agent(
+        &self,
+        request: Request<v1::DrainAgentRequest>,
+    ) -> RpcResult<v1::DrainAgentResponse> {
+        let call = Call::from_request(&request, DEFAULT_DEADLINE)?;
         let command = convert::drain(request.into_inner(), call.actor, &self.parts().retention);
         let (header, agent) = self.change_agent(command.map_err(rejected)?, call.deadline).await?;
         Ok(Response::new(v1::DrainAgentResponse { header, agent }))
@@ -163,8 +169,8 @@ impl FleetService for Api {
     async fn recover_agent(
         &self,
         request: Request<v1::RecoverAgentRequest>,
-    ) -> Answer<v1::RecoverAgentResponse> {
-        let call = Call::of(&request, DEFAULT_DEADLINE)?;
+    ) -> RpcResult<v1::RecoverAgentResponse> {
+        let call = Call::from_request(&request, DEFAULT_DEADLINE)?;
         let command = convert::recover(&request.into_inner(), call.actor, &self.parts().retention);
         let (header, agent) = self.change_agent(command.map_err(rejected)?, call.deadline).await?;
         Ok(Response::new(v1::RecoverAgentResponse { header, agent }))
@@ -173,8 +179,8 @@ impl FleetService for Api {
     async fn remove_agent(
         &self,
         request: Request<v1::RemoveAgentRequest>,
-    ) -> Answer<v1::RemoveAgentResponse> {
-        let call = Call::of(&request, DEFAULT_DEADLINE)?;
+    ) -> RpcResult<v1::RemoveAgentResponse> {
+        let call = Call::from_request(&request, DEFAULT_DEADLINE)?;
         let command = convert::remove(&request.into_inner(), call.actor, &self.parts().retention);
         let command = command.map_err(rejected)?;
         let released = loop {
@@ -193,11 +199,12 @@ impl FleetService for Api {
     async fn depart_agent(
         &self,
         request: Request<v1::DepartAgentRequest>,
-    ) -> Answer<v1::DepartAgentResponse> {
-        let call = Call::of(&request, DEFAULT_DEADLINE)?;
+    ) -> RpcResult<v1::DepartAgentResponse> {
+        let call = Call::from_request(&request, DEFAULT_DEADLINE)?;
         let agent = convert::only_agent_id(&request.get_ref().agent_id).map_err(rejected)?;
         // An open cluster admits anonymous callers too.
-        if !matches!(Caller::of(&request), Caller::Agent(certificate) if speaks_for(&certificate, &agent)) {
+        if !matches!(Caller::from_request(&request), Caller::Agent(certificate) if speaks_for(&certificate, &agent))
+        {
             let text = format!("only the holder of the certificate agent/{agent} may report its departure");
             return Err(rejected(Rejection::PermissionDenied(text)));
         }
@@ -220,24 +227,24 @@ impl FleetService for Api {
     async fn list_unknown(
         &self,
         request: Request<v1::ListUnknownRequest>,
-    ) -> Answer<v1::ListUnknownResponse> {
-        let call = Call::of(&request, DEFAULT_DEADLINE)?;
+    ) -> RpcResult<v1::ListUnknownResponse> {
+        let call = Call::from_request(&request, DEFAULT_DEADLINE)?;
         self.describe_unknown(request.into_inner(), call).await.map(Response::new)
     }
 
     async fn adopt_sandboxes(
         &self,
         request: Request<v1::AdoptSandboxesRequest>,
-    ) -> Answer<v1::AdoptSandboxesResponse> {
-        let call = Call::of(&request, DEFAULT_DEADLINE)?;
+    ) -> RpcResult<v1::AdoptSandboxesResponse> {
+        let call = Call::from_request(&request, DEFAULT_DEADLINE)?;
         self.adopt(request.into_inner(), call).await.map(Response::new)
     }
 
     async fn rehome_agents(
         &self,
         request: Request<v1::RehomeAgentsRequest>,
-    ) -> Answer<v1::RehomeAgentsResponse> {
-        let call = Call::of(&request, DEFAULT_DEADLINE)?;
+    ) -> RpcResult<v1::RehomeAgentsResponse> {
+        let call = Call::from_request(&request, DEFAULT_DEADLINE)?;
         self.rehome(request.into_inner(), call).await.map(Response::new)
     }
 }
@@ -250,9 +257,9 @@ mod tests {
     fn agent_pages_fit_the_client_message_limit() {
         let agent = |number: u32| v1::Agent { agent_id: format!("{number:0>200}"), ..v1::Agent::default() };
         let of = |range: std::ops::Range<u32>, size| page(range.map(agent), size);
-        assert_eq!(of(0..3, 3), ((0..3).map(agent).collect(), String::new()));
-        assert_eq!(of(0..3, 2), ((0..2).map(agent).collect(), agent(1).agent_id));
-        let (full, token) = of(0..20_000, usize::MAX);
+        assert_eq!(of(0..3, 3), Page { items: (0..3).map(agent).collect(), next_token: String::new() });
+        assert_eq!(of(0..3, 2), Page { items: (0..2).map(agent).collect(), next_token: agent(1).agent_id });
+        let Page { items: full, next_token: token } = of(0..20_000, usize::MAX);
         let bytes: usize = full.iter().map(prost::Message::encoded_len).sum();
         assert!((MAX_PAGE_BYTES..MAX_PAGE_BYTES + 1_000).contains(&bytes), "{bytes}");
         assert_eq!(token, full.last().unwrap().agent_id);

@@ -2,9 +2,7 @@
 
 use sandkeeper_proto::v1;
 use sandkeeper_statemachine::limits::MAX_SLOTS;
-use sandkeeper_statemachine::{
-    Adoption, Command, Label, Origin, Outcome, Request as CoreRequest, UnknownSandbox,
-};
+use sandkeeper_statemachine::{Adoption, Command, Origin, Outcome, UnknownSandbox};
 use tonic::Status;
 use uuid::Uuid;
 
@@ -14,12 +12,6 @@ use crate::services::convert::{Fields, fleet};
 use crate::services::status::{fault, rejected};
 
 impl Api {
-    /// Submits an idempotent command, which needs no request id.
-    pub(in crate::services) async fn order(&self, command: Command, call: &Call) -> Result<Outcome, Status> {
-        let request = CoreRequest { actor: call.actor.clone(), id: None, command };
-        self.submit(request, call.deadline).await
-    }
-
     pub(in crate::services) async fn describe_unknown(
         &self,
         request: v1::ListUnknownRequest,
@@ -30,7 +22,8 @@ impl Api {
             id => Some(fleet::only_agent_id(id).map_err(rejected)?),
         };
         let command = Command::ListUnknown { agent };
-        let Outcome::Unknown { sandboxes, more, unheard } = self.order(command, &call).await? else {
+        let Outcome::Unknown { sandboxes, more, unheard } = self.submit_idempotent(command, &call).await?
+        else {
             return Err(fault("unexpected outcome for a list of unmanaged sandboxes"));
         };
         let read = self.read(None, call.deadline).await?;
@@ -50,7 +43,7 @@ impl Api {
         call: Call,
     ) -> Result<v1::AdoptSandboxesResponse, Status> {
         let command = adopt_command(&request).map_err(rejected)?;
-        let Outcome::Adopted(adoptions) = self.order(command, &call).await? else {
+        let Outcome::Adopted(adoptions) = self.submit_idempotent(command, &call).await? else {
             return Err(fault("unexpected outcome for an adoption"));
         };
         let read = self.read(None, call.deadline).await?;
@@ -68,12 +61,9 @@ impl Api {
         call: Call,
     ) -> Result<v1::RehomeAgentsResponse, Status> {
         let mut fields = Fields::default();
-        let from: Option<Uuid> = match request.from_cluster_id.as_str() {
-            "" => None,
-            id => fields.parsed("from_cluster_id", id),
-        };
+        let from: Option<Uuid> = fields.optional("from_cluster_id", &request.from_cluster_id);
         fields.done().map_err(rejected)?;
-        self.order(Command::RehomeAgents { from }, &call).await?;
+        self.submit_idempotent(Command::RehomeAgents { from }, &call).await?;
         let read = self.read(None, call.deadline).await?;
         let predecessor = read.state.cluster().and_then(|cluster| cluster.predecessor);
         Ok(v1::RehomeAgentsResponse {
@@ -86,10 +76,7 @@ impl Api {
 fn adopt_command(request: &v1::AdoptSandboxesRequest) -> Result<Command, sandkeeper_statemachine::Rejection> {
     let agent = fleet::only_agent_id(&request.agent_id)?;
     let mut fields = Fields::default();
-    let namespace = match request.namespace.as_str() {
-        "" => Some(Label::default_name()),
-        text => fields.parsed("namespace", text),
-    };
+    let namespace = fields.label_or_default("namespace", &request.namespace);
     // An agent cannot run more sandboxes than this.
     let count = request.sandbox_ids.len();
     let most = MAX_SLOTS as usize;
@@ -97,7 +84,7 @@ fn adopt_command(request: &v1::AdoptSandboxesRequest) -> Result<Command, sandkee
     let ids =
         request.sandbox_ids.iter().take(most).filter_map(|id| fields.parsed("sandbox_ids", id)).collect();
     fields.done()?;
-    let namespace = namespace.unwrap_or_else(Label::default_name);
+
     Ok(Command::AdoptSandboxes { agent, namespace, ids })
 }
 

@@ -27,7 +27,7 @@ pub(super) use self::write::Services;
 use super::Api;
 use super::call::{Call, DEFAULT_DEADLINE};
 use super::convert::invalid;
-use super::status::{Answer, Problem, fault, rejected, shutting_down};
+use super::status::{Problem, RpcResult, fault, rejected, shutting_down};
 
 /// The most sessions of a node. Further clients make plain calls.
 const MAX_SESSIONS: usize = 2_048;
@@ -57,8 +57,8 @@ impl MultiplexService for Multiplex {
     async fn multiplex_writes(
         &self,
         request: Request<Streaming<v1::MultiplexWritesRequest>>,
-    ) -> Answer<Self::MultiplexWritesStream> {
-        let share = Call::of(&request, DEFAULT_DEADLINE)?.scope().share();
+    ) -> RpcResult<Self::MultiplexWritesStream> {
+        let share = Call::from_request(&request, DEFAULT_DEADLINE)?.scope().share();
         let permit = self.sessions.take(&share).map_err(|full| {
             Problem::new(Reason::TooManyStreams, full.to_string()).retry_after(DEFAULT_DEADLINE).status()
         })?;
@@ -133,8 +133,10 @@ impl Session {
     }
 
     fn start(&mut self, request: v1::MultiplexWritesRequest) -> Result<(), Status> {
-        for task in request.cancelled.iter().filter_map(|sequence| self.unfinished.remove(sequence)) {
-            task.abort();
+        for sequence in &request.cancelled {
+            if let Some(task) = self.unfinished.remove(sequence) {
+                task.abort();
+            }
         }
         if self.unfinished.len() + request.writes.len() > MAX_WRITES {
             let rule = format!("a session may have at most {MAX_WRITES} unfinished writes");

@@ -66,10 +66,11 @@ fn request(write: v1::MultiplexedWrite) -> Result<Request<Body>, Status> {
     let mut request = Request::new(Body::new(Full::new(Bytes::from(body))));
     *request.method_mut() = Method::POST;
     *request.uri_mut() = Uri::from_static(rpc.path);
+    let invalid_metadata =
+        || rejected(invalid("metadata", "must have only valid HTTP header names and values"));
     for (key, value) in write.metadata {
-        let (Ok(key), Ok(value)) = (HeaderName::try_from(key), HeaderValue::try_from(value)) else {
-            return Err(rejected(invalid("metadata", "must have only valid HTTP header names and values")));
-        };
+        let key = HeaderName::try_from(key).map_err(|_| invalid_metadata())?;
+        let value = HeaderValue::try_from(value).map_err(|_| invalid_metadata())?;
         request.headers_mut().append(key, value);
     }
     Ok(request)

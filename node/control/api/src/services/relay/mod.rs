@@ -25,7 +25,7 @@ use super::Api;
 use super::call::DEFAULT_DEADLINE;
 use super::catalog::{MESSAGE_BYTES, speaks_for, store_unavailable, take_turns};
 use super::convert::invalid;
-use super::status::{Answer, Problem, rejected, unavailable};
+use super::status::{Problem, RpcResult, rejected, unavailable};
 use crate::access::Caller;
 
 /// The buffers of one node, of which one agent gets 28. Each has 5 MiB.
@@ -132,8 +132,11 @@ impl Api {
 impl StoreRelayService for Api {
     type ReadObjectStream = BoxStream<'static, Result<v1::ReadObjectResponse, Status>>;
 
-    async fn check_store(&self, request: Request<v1::CheckStoreRequest>) -> Answer<v1::CheckStoreResponse> {
-        let scope = Scope::new(&Caller::of(&request), request.into_inner().scope)?;
+    async fn check_store(
+        &self,
+        request: Request<v1::CheckStoreRequest>,
+    ) -> RpcResult<v1::CheckStoreResponse> {
+        let scope = Scope::new(&Caller::from_request(&request), request.into_inner().scope)?;
         // Busy transfers must not make an agent report that it cannot use the store.
         if scope.checkpoint.name.is_empty() {
             self.relay_access(scope).await?.require_marker().await?;
@@ -156,8 +159,8 @@ impl StoreRelayService for Api {
     async fn stat_objects(
         &self,
         request: Request<v1::StatObjectsRequest>,
-    ) -> Answer<v1::StatObjectsResponse> {
-        let caller = Caller::of(&request);
+    ) -> RpcResult<v1::StatObjectsResponse> {
+        let caller = Caller::from_request(&request);
         let wire = request.into_inner();
         let scope = Scope::new(&caller, wire.scope)?;
         let _permit = self.relay_buffers(&scope, 1).await?;
@@ -170,8 +173,11 @@ impl StoreRelayService for Api {
         Ok(Response::new(v1::StatObjectsResponse { sizes }))
     }
 
-    async fn read_object(&self, request: Request<v1::ReadObjectRequest>) -> Answer<Self::ReadObjectStream> {
-        let caller = Caller::of(&request);
+    async fn read_object(
+        &self,
+        request: Request<v1::ReadObjectRequest>,
+    ) -> RpcResult<Self::ReadObjectStream> {
+        let caller = Caller::from_request(&request);
         let v1::ReadObjectRequest { scope, name, offset, length } = request.into_inner();
         let scope = Scope::new(&caller, scope)?;
         let buffers = RelayServer::buffers_for(length).map_err(status)?;
@@ -196,8 +202,8 @@ impl StoreRelayService for Api {
     async fn create_object(
         &self,
         request: Request<Streaming<v1::CreateObjectRequest>>,
-    ) -> Answer<v1::CreateObjectResponse> {
-        let caller = Caller::of(&request);
+    ) -> RpcResult<v1::CreateObjectResponse> {
+        let caller = Caller::from_request(&request);
         let mut inbound = request.into_inner();
         let v1::CreateObjectRequest { scope, name, size_bytes, data } =
             self.first_message(&mut inbound).await?.unwrap_or_default();

@@ -2,7 +2,7 @@
 //!
 //! Only the state counts. An agent's plan also depends on its inventory, in which it can claim a copy of any volume.
 
-use sandkeeper_control_leader::wire::stored;
+use sandkeeper_control_wire::stored;
 use sandkeeper_statemachine::{AgentId, Reference, State, Volume, VolumeName, VolumeSnapshot};
 use sandkeeper_store::{CheckpointRef, Label, Rights, Target};
 use uuid::Uuid;

@@ -6,8 +6,9 @@ use std::time::Duration;
 
 use sandkeeper_async::Backoff;
 use sandkeeper_control_leader::sessions::Session;
-use sandkeeper_control_leader::wire::resources;
-use sandkeeper_statemachine::{Capabilities, KEPT_SETTINGS_SINCE, Phase, Revision, Sandbox, SandboxId};
+use sandkeeper_control_wire::resources;
+use sandkeeper_statemachine::{KEPT_SETTINGS_SINCE, Phase, Revision, Sandbox, SandboxId};
+use sandkeeper_vocabulary::capabilities;
 use tokio::time::{Instant, sleep};
 
 use crate::services::Api;
@@ -69,7 +70,7 @@ async fn has_terms(session: &Session, sandbox: &Sandbox, can_ask: bool, deadline
         Some(terms) => {
             let lease = terms.lease.map(|lease| lease.length_millis / 1_000);
             let limits = sandbox.spec.template.resources;
-            let resizes = session.spec.effective_capabilities().features.contains(Capabilities::RESIZE);
+            let resizes = session.spec.effective_capabilities().features.contains(capabilities::RESIZE);
             !terms.ended
                 && (!resizes || terms.resources.unwrap_or_default() == resources(limits))
                 && terms.frozen == status.suspension.is_some()

@@ -31,7 +31,7 @@ impl Api {
         let replica = self.parts().raft.replica();
         let reached = self.parts().stop.run_until_cancelled(replica.wait_revision(at, call.deadline)).await;
         let view = reached.unwrap_or(Err(WaitError::Stopped));
-        let view = view.map_err(|error| wait(error, at).of_request(id.as_ref()).status())?;
+        let view = view.map_err(|error| wait(error, at).with_request_id(id.as_ref()).status())?;
         let convert_one = |one: &BatchSandbox| {
             if let Some(sandbox) = view.state.sandbox(&one.id) {
                 return convert::sandbox(sandbox, &view.state);

@@ -1,5 +1,8 @@
 //! `CreateSandboxes`: a bidirectional stream of creates and their responses.
 //!
+//! Frozen: it gets fixes, but nothing new. Use concurrent `CreateSandbox` calls, which clients multiplex
+//! (`services/multiplex/`), or `BatchCreateSandboxes`.
+//!
 //! Each stream has exactly one task, which reads creates, submits them to the decider and sends the
 //! responses. Creates are pipelined up to the client's window, so that the decider can fill its entries. A
 //! client that stops reading is backpressured and blocks nobody else. The cluster retains each response until
@@ -13,10 +16,11 @@ use futures::future::{BoxFuture, FutureExt};
 use futures::stream::{BoxStream, FuturesUnordered, StreamExt};
 use prost::Message;
 use sandkeeper_async::Backoff;
+use sandkeeper_control_consensus::wall_clock::nanos;
 use sandkeeper_proto::status::reason_of;
 use sandkeeper_proto::v1::create_sandboxes_request::Message as Incoming;
 use sandkeeper_proto::v1::create_sandboxes_response::Message as Outgoing;
-use sandkeeper_proto::v1::streamed_answer::Result as AnswerResult;
+use sandkeeper_proto::v1::streamed_answer::Result as StreamedResult;
 use sandkeeper_proto::{Reason, v1};
 use sandkeeper_statemachine::limits::STREAM_WINDOW;
 use sandkeeper_statemachine::{Actor, Command, Outcome, Request as CoreRequest, StreamKey, StreamPosition};
@@ -28,7 +32,7 @@ use super::strong_key;
 use crate::access::audit;
 use crate::services::call::{DEFAULT_DEADLINE, DEFAULT_LONG_DEADLINE};
 use crate::services::convert::sandbox::many::{Opening, in_stream, opening};
-use crate::services::convert::{Retention, invalid, nanos};
+use crate::services::convert::{Retention, invalid};
 use crate::services::event::watch::outgoing;
 use crate::services::scope::{Namespaced, Scope};
 use crate::services::status::{Problem, fault, refusal, rejected, shutting_down};
@@ -41,13 +45,13 @@ pub const MAX_CREATE_STREAMS: usize = 1_024;
 /// largest creates.
 const STREAM_BYTES: usize = 4 * 1024 * 1024;
 /// Responses queued for gRPC: enough to fill its buffers. Further ones wait in the task.
-const ANSWERS: usize = 256;
+const QUEUED_RESPONSES: usize = 256;
 /// The first backoff of a create when the decider's queue is full. It doubles, because thousands may be waiting.
 const QUEUE_PAUSE: Duration = Duration::from_millis(5);
 /// The maximum backoff. The queue takes much longer than this to drain.
 const LONGEST_QUEUE_PAUSE: Duration = Duration::from_millis(160);
 /// The maximum time to detect that a client has cancelled its stream.
-const CANCELLED: Duration = Duration::from_millis(50);
+const CANCEL_TIMEOUT: Duration = Duration::from_millis(50);
 /// The refusal reasons that end a stream.
 const ENDS: [Reason; 2] = [Reason::StreamForgotten, Reason::StreamSuperseded];
 
@@ -65,14 +69,14 @@ impl Api {
         if parts.stop.is_cancelled() {
             return Err(shutting_down());
         }
-        let permit = self.inner.create_streams.take(&Scope::of(&actor).share()).map_err(|full| {
+        let permit = self.inner.create_streams.take(&Scope::for_actor(&actor).share()).map_err(|full| {
             Problem::new(Reason::TooManyStreams, full.to_string()).retry_after(DEFAULT_DEADLINE).status()
         })?;
-        let (answers, receiver) = mpsc::channel(ANSWERS);
+        let (responses, receiver) = mpsc::channel(QUEUED_RESPONSES);
         let (end, ended) = oneshot::channel();
         let api = self.clone();
         self.inner.tasks.spawn(audit::in_current_call(async move {
-            let served = api.unless_cut_off(serve(api.clone(), requests, actor, answers)).await;
+            let served = api.unless_cut_off(serve(api.clone(), requests, actor, responses)).await;
             if let Err(status) = served.flatten() {
                 audit::log_if_refused(&status);
                 // The caller may have disconnected.
@@ -85,14 +89,14 @@ impl Api {
 
 /// How long the cluster retains an idle stream client, and how often the serving node refreshes it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Memory {
+struct ClientRetention {
     retention: i64,
     every: Duration,
 }
 
-impl Memory {
+impl ClientRetention {
     /// Adds one refresh interval, so that the retention counts from the disconnect and not from the last refresh.
-    fn of(retention: &Retention) -> Self {
+    fn new(retention: &Retention) -> Self {
         let every = (retention.caller / 4).max(Duration::from_secs(1));
         Self { retention: nanos(retention.caller.saturating_add(every)), every }
     }
@@ -103,7 +107,7 @@ async fn serve(
     api: Api,
     mut requests: Requests,
     actor: Actor,
-    answers: mpsc::Sender<v1::CreateSandboxesResponse>,
+    responses: mpsc::Sender<v1::CreateSandboxesResponse>,
 ) -> Result<(), Status> {
     let deadline = Instant::now() + DEFAULT_DEADLINE;
     let opened = async {
@@ -111,25 +115,25 @@ async fn serve(
         let first = first.map_err(|status| oversized::exceeded_limit(&status).unwrap_or(status))?;
         let first = first.and_then(|first| first.message);
         let Some(Incoming::Open(mut open)) = first else {
-            return Err(misuse("the first message of a stream must be `open`"));
+            return Err(protocol_violation("the first message of a stream must be `open`"));
         };
-        open.confine(&Scope::of(&actor))?;
+        open.confine(&Scope::for_actor(&actor))?;
         let opening = opening(&open).map_err(rejected)?;
         open_stream(&api, opening, &actor, deadline).await
     };
     let opened = timeout_at(deadline, opened).await;
-    let (key, position) = opened.map_err(|_| misuse("timed out waiting for `open`"))??;
+    let (key, position) = opened.map_err(|_| protocol_violation("timed out waiting for `open`"))??;
     let header = Some(api.header_written(position.opened));
     let acknowledged_below = position.acknowledged_below;
     let response = v1::CreateStreamOpened { header, window: STREAM_WINDOW, acknowledged_below };
     let response = v1::CreateSandboxesResponse { message: Some(Outgoing::Opened(response)) };
-    if answers.send(response).await.is_err() {
+    if responses.send(response).await.is_err() {
         return Ok(());
     }
     let sequences = BTreeSet::new();
     let work = FuturesUnordered::new();
     let ready = VecDeque::new();
-    let server = Server { api, actor, key, position, sequences, bytes: 0, work, ready, answers };
+    let server = Server { api, actor, key, position, sequences, bytes: 0, work, ready, responses };
     server.run(requests).await
 }
 
@@ -140,7 +144,7 @@ async fn open_stream(
     deadline: Instant,
 ) -> Result<(StreamKey, StreamPosition), Status> {
     let Opening { stream, resume, acknowledged_below } = opening;
-    let retention = Memory::of(&api.parts().retention).retention;
+    let retention = ClientRetention::new(&api.parts().retention).retention;
     let key = stream.clone();
     let command = Command::OpenStream { stream, resume, acknowledged_below, retention };
     let request = CoreRequest { actor: actor.clone(), id: None, command };
@@ -163,54 +167,57 @@ struct Server {
     work: FuturesUnordered<BoxFuture<'static, Done>>,
     /// Responses not yet passed to gRPC, with the size of their creates.
     ready: VecDeque<(usize, v1::StreamedAnswer)>,
-    answers: mpsc::Sender<v1::CreateSandboxesResponse>,
+    responses: mpsc::Sender<v1::CreateSandboxesResponse>,
 }
 
 /// A completed operation.
 #[expect(clippy::large_enum_variant, reason = "all but a few are of the largest")]
 enum Done {
-    Answer { sequence: u64, bytes: usize, result: Result<v1::CreateSandboxResponse, Status> },
+    Create { sequence: u64, bytes: usize, result: Result<v1::CreateSandboxResponse, Status> },
     Kept(Result<Outcome, Status>),
 }
 
 impl Server {
     async fn run(mut self, mut requests: Requests) -> Result<(), Status> {
-        let Memory { retention, every } = Memory::of(&self.api.parts().retention);
+        let ClientRetention { retention, every } = ClientRetention::new(&self.api.parts().retention);
         let mut keep = interval_at(Instant::now() + every, every);
         keep.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let answers = self.answers.clone();
+        let responses = self.responses.clone();
         let mut open = true;
-        let mut had_all = false;
+        let mut closed_after_last_response = false;
         while open || !self.sequences.is_empty() {
             let has_capacity = self.sequences.len() < STREAM_WINDOW as usize && self.bytes < STREAM_BYTES;
             tokio::select! {
                 request = requests.next(), if open && has_capacity => match request {
-                    Some(Ok(request)) => self.take(request)?,
+                    Some(Ok(request)) => self.accept(request)?,
                     Some(Err(status)) => return match oversized::exceeded_limit(&status) {
                         Some(status) => Err(status),
                         // A malformed message. The error of a broken connection has a source.
-                        None if std::error::Error::source(&status).is_none() => Err(misuse(status.message())),
+                        None if std::error::Error::source(&status).is_none() => Err(protocol_violation(status.message())),
                         // The client is gone, so nobody waits for its creates.
                         None => Ok(()),
                     },
-                    None => (open, had_all) = (false, self.sequences.is_empty()),
+                    None => {
+                        open = false;
+                        closed_after_last_response = self.sequences.is_empty();
+                    }
                 },
                 Some(done) = self.work.next(), if !self.work.is_empty() => self.done(done)?,
-                place = answers.reserve(), if !self.ready.is_empty() => {
-                    let Ok(place) = place else { return Ok(()) };
-                    if let Some((bytes, answer)) = self.ready.pop_front() {
+                permit = responses.reserve(), if !self.ready.is_empty() => {
+                    let Ok(permit) = permit else { return Ok(()) };
+                    if let Some((bytes, response)) = self.ready.pop_front() {
                         self.bytes -= bytes;
-                        self.sequences.remove(&answer.sequence);
-                        place.send(v1::CreateSandboxesResponse { message: Some(Outgoing::Answer(answer)) });
+                        self.sequences.remove(&response.sequence);
+                        permit.send(v1::CreateSandboxesResponse { message: Some(Outgoing::Answer(response)) });
                     }
                 }
                 _ = keep.tick() => self.work.push(self.keep(retention).map(Done::Kept).boxed()),
-                () = answers.closed() => return Ok(()),
+                () = responses.closed() => return Ok(()),
             }
         }
         // Cancelling also ends the input. Such a client misses the final status, and may resume as after a
         // disconnect.
-        if had_all && timeout(CANCELLED, answers.closed()).await.is_err() {
+        if closed_after_last_response && timeout(CANCEL_TIMEOUT, responses.closed()).await.is_err() {
             // The client closed the stream after receiving every response, so it is unlikely to resume.
             let last = self.keep(nanos(self.api.parts().retention.server));
             self.api.inner.tasks.spawn(last);
@@ -219,36 +226,38 @@ impl Server {
     }
 
     /// Accepts a create. An error means a protocol violation.
-    fn take(&mut self, request: v1::CreateSandboxesRequest) -> Result<(), Status> {
+    fn accept(&mut self, request: v1::CreateSandboxesRequest) -> Result<(), Status> {
         let create = match request.message {
             Some(Incoming::Create(create)) => create,
             Some(Incoming::Open(_)) => {
-                return Err(misuse("received a second `open`; a stream can be opened only once"));
+                return Err(protocol_violation("received a second `open`; a stream can be opened only once"));
             }
-            None => return Err(misuse("a message must be `open` or `create`")),
+            None => return Err(protocol_violation("a message must be `open` or `create`")),
         };
         let sequence = create.sequence;
         if sequence == 0 {
-            return Err(misuse("sequence numbers start at 1"));
+            return Err(protocol_violation("sequence numbers start at 1"));
         }
         if !self.sequences.insert(sequence) {
-            return Err(misuse(&format!("sequence {sequence} was sent again before its response")));
+            return Err(protocol_violation(&format!(
+                "sequence {sequence} was sent again before its response"
+            )));
         }
         self.position.acknowledged_below = self.position.acknowledged_below.max(create.acknowledged_below);
         let bytes = create.encoded_len();
         match self.command(create) {
             Ok(request) => {
                 self.bytes += bytes;
-                self.work.push(make(self.api.clone(), Arc::new(request), sequence, bytes).boxed());
+                self.work.push(submit_create(self.api.clone(), Arc::new(request), sequence, bytes).boxed());
                 Ok(())
             }
-            Err(status) => self.answer(sequence, 0, Err(status)),
+            Err(status) => self.respond(sequence, 0, Err(status)),
         }
     }
 
     fn command(&self, mut wire: v1::StreamedCreate) -> Result<CoreRequest, Status> {
         if let Some(create) = &mut wire.create {
-            create.confine(&Scope::of(&self.actor))?;
+            create.confine(&Scope::for_actor(&self.actor))?;
             self.api.seal_in_stream(create, &self.key, wire.sequence)?;
         }
         in_stream(wire, &self.key, self.position, self.actor.clone()).map_err(rejected)
@@ -256,7 +265,7 @@ impl Server {
 
     fn done(&mut self, done: Done) -> Result<(), Status> {
         match done {
-            Done::Answer { sequence, bytes, result } => self.answer(sequence, bytes, result),
+            Done::Create { sequence, bytes, result } => self.respond(sequence, bytes, result),
             Done::Kept(Ok(_)) => Ok(()),
             Done::Kept(Err(status)) if is_end(&status) => Err(status),
             Done::Kept(Err(status)) => {
@@ -268,18 +277,18 @@ impl Server {
     }
 
     /// Queues a response, or ends the stream with it.
-    fn answer(
+    fn respond(
         &mut self,
         sequence: u64,
         bytes: usize,
         result: Result<v1::CreateSandboxResponse, Status>,
     ) -> Result<(), Status> {
         let result = match result {
-            Ok(created) => AnswerResult::Created(created),
+            Ok(created) => StreamedResult::Created(created),
             Err(status) if is_end(&status) => return Err(status),
             Err(status) => {
                 audit::log_if_refused(&status);
-                AnswerResult::Refusal(refusal(&status))
+                StreamedResult::Refusal(refusal(&status))
             }
         };
         self.ready.push_back((bytes, v1::StreamedAnswer { sequence, result: Some(result) }));
@@ -296,18 +305,18 @@ impl Server {
 }
 
 /// Submits one create. A full queue delays it, which backpressures the stream.
-async fn make(api: Api, request: Arc<CoreRequest>, sequence: u64, bytes: usize) -> Done {
+async fn submit_create(api: Api, request: Arc<CoreRequest>, sequence: u64, bytes: usize) -> Done {
     let strong = strong_key(&request).is_some();
     let deadline = Instant::now() + if strong { DEFAULT_LONG_DEADLINE } else { DEFAULT_DEADLINE };
     let mut backoff = Backoff::new(QUEUE_PAUSE, LONGEST_QUEUE_PAUSE);
     loop {
-        let result = api.make(&request, deadline).await;
+        let result = api.run_create(&request, deadline).await;
         let full = result.as_ref().is_err_and(|status| reason_of(status) == Reason::Overloaded);
         if full && Instant::now() + backoff.peek() < deadline {
             sleep(backoff.advance()).await;
             continue;
         }
-        return Done::Answer { sequence, bytes, result };
+        return Done::Create { sequence, bytes, result };
     }
 }
 
@@ -316,6 +325,6 @@ fn is_end(status: &Status) -> bool {
 }
 
 /// The status for a client's protocol violation.
-fn misuse(text: &str) -> Status {
+fn protocol_violation(text: &str) -> Status {
     rejected(invalid("message", text))
 }

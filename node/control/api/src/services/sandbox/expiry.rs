@@ -21,21 +21,27 @@ const STEP: Duration = Duration::from_secs(10);
 const LIMIT: Duration = Duration::from_mins(30);
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
+/// A copy that has ended.
+pub(super) struct Copied<T> {
+    pub result: T,
+    /// The revision that the source has if nobody else has changed it.
+    pub revision: Revision,
+}
+
 impl Api {
-    /// Runs `copy`, and keeps `source` from expiring meanwhile, for at most [`LIMIT`]. Also returns the
-    /// revision that the sandbox has if nobody else has changed it.
+    /// Runs `copy`, and keeps `source` from expiring meanwhile, for at most [`LIMIT`].
     pub(super) async fn before_expiry<T>(
         &self,
         source: &Sandbox,
         call: &Call,
         copy: impl Future<Output = T>,
-    ) -> (T, Revision) {
+    ) -> Copied<T> {
         let mut copy = pin!(copy);
         let mut unchanged = source.status.revision;
         let until = Instant::now() + LIMIT;
         while Instant::now() < until {
             if let Ok(result) = timeout(CHECK_INTERVAL, &mut copy).await {
-                return (result, unchanged);
+                return Copied { result, revision: unchanged };
             }
             let Some(before) = self.revision_if_expiring(source) else { continue };
             let sandbox =
@@ -44,14 +50,15 @@ impl Api {
             let ttl = Some(NewTtl::new(nanos(STEP), TtlMode::Extend));
             let update = SandboxUpdate { ttl, ..SandboxUpdate::default() };
             // After a refusal, such as that of a quota, the sandbox expires and the copy says so.
-            let outcome = Box::pin(self.order(Command::UpdateSandbox { target, update }, call)).await;
+            let outcome =
+                Box::pin(self.submit_idempotent(Command::UpdateSandbox { target, update }, call)).await;
             if let Ok(Outcome::Sandbox { sandbox, .. }) = outcome
                 && before == unchanged
             {
                 unchanged = sandbox.status.revision;
             }
         }
-        (copy.await, unchanged)
+        Copied { result: copy.await, revision: unchanged }
     }
 
     fn revision_if_expiring(&self, source: &Sandbox) -> Option<Revision> {

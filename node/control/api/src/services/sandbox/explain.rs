@@ -5,16 +5,16 @@ use sandkeeper_proto::v1::{self, EventType};
 use sandkeeper_statemachine::{Command, Explanation, Outcome, Phase, SandboxRef};
 use tonic::{Code, Status};
 
-use super::wait::leaving;
+use super::wait::terminating_sandbox;
 use crate::services::call::Call;
 use crate::services::convert::event::Filter;
-use crate::services::convert::sandbox::never_seen;
 use crate::services::convert::sandbox::target::only_sandbox_ref;
+use crate::services::convert::sandbox::{self as convert, never_seen};
 use crate::services::status::{fault, history as history_status, rejected};
 use crate::services::{Api, Read};
 
 /// How many of the newest events are searched. A crash-looping sandbox adds several per failure.
-const EVENTS: usize = 64;
+const MAX_EVENTS: usize = 64;
 
 impl Api {
     pub(in crate::services) async fn explain(
@@ -23,32 +23,33 @@ impl Api {
         call: &Call,
     ) -> Result<v1::ExplainSandboxResponse, Status> {
         let wanted = only_sandbox_ref(request.r#ref.as_ref()).map_err(rejected)?;
-        let outcome = self.order(Command::ExplainSandbox(wanted.clone()), call).await;
+        let outcome = self.submit_idempotent(Command::ExplainSandbox(wanted.clone()), call).await;
+        // The read follows the command, so that this state is at least as new as the explanation.
         let read = self.read(None, call.deadline).await?;
         match outcome {
-            Ok(Outcome::Explained(explained)) => self.explained(*explained, &read, call).await,
+            Ok(Outcome::Explained(explained)) => self.encode_explanation(*explained, &read, call).await,
             Ok(_) => Err(fault("unexpected outcome for an explain request")),
-            Err(unknown) if unknown.code() == Code::NotFound => {
+            Err(not_found) if not_found.code() == Code::NotFound => {
                 // Termination frees the name at once but may take long, so the name may refer to a
                 // terminating sandbox.
-                if let Some(sandbox) = leaving(&read.state, &wanted).cloned() {
+                if let Some(sandbox) = terminating_sandbox(&read.state, &wanted).cloned() {
                     let wanted = SandboxRef::Id {
                         namespace: sandbox.spec.name.namespace.clone(),
                         id: sandbox.id.clone(),
                     };
                     if let Ok(Outcome::Explained(explained)) =
-                        self.order(Command::ExplainSandbox(wanted), call).await
+                        self.submit_idempotent(Command::ExplainSandbox(wanted), call).await
                     {
-                        return self.explained(*explained, &read, call).await;
+                        return self.encode_explanation(*explained, &read, call).await;
                     }
                 }
-                self.explain_gone(&wanted, &read, call).await?.ok_or(unknown)
+                self.explain_gone(&wanted, &read, call).await?.ok_or(not_found)
             }
             Err(status) => Err(status),
         }
     }
 
-    async fn explained(
+    async fn encode_explanation(
         &self,
         explained: Explanation,
         read: &Read,
@@ -62,23 +63,23 @@ impl Api {
         let events = self.newest_events(&filter, read, call).await.unwrap_or_default();
         // Several kinds of event queue a sandbox, so find the event by the sandbox's queue position.
         let queued = (sandbox.status.phase == Phase::Pending).then_some(sandbox.status.queued);
-        let sandbox = crate::services::convert::sandbox::sandbox(&sandbox, &read.state);
-        let brought_it = |event: &&v1::Event| match queued {
+        let wire = convert::sandbox(&sandbox, &read.state);
+        let began_phase = |event: &&v1::Event| match queued {
             Some(queued) => event.revision == queued,
-            None => phase_after(event) == Some(sandbox.phase()),
+            None => phase_after(event) == Some(wire.phase()),
         };
-        let begun = events.iter().rev().find(brought_it);
-        let since = if sandbox.running_timestamp != 0 && sandbox.phase() == v1::Phase::Running {
-            sandbox.running_timestamp
+        let phase_event = events.iter().rev().find(began_phase);
+        let since = if wire.running_timestamp != 0 && wire.phase() == v1::Phase::Running {
+            wire.running_timestamp
         } else {
-            begun.map_or(0, |event| event.time)
+            phase_event.map_or(0, |event| event.time)
         };
         let agents = agents
             .into_iter()
-            .map(|one| v1::AgentExplained { agent_id: one.agent.to_string(), lacks: one.lacks });
+            .map(|entry| v1::AgentExplained { agent_id: entry.agent.to_string(), lacks: entry.lacks });
         Ok(v1::ExplainSandboxResponse {
             header: Some(self.header(read)),
-            sandbox: Some(sandbox),
+            sandbox: Some(wire),
             summary,
             since,
             agents: agents.collect(),
@@ -109,14 +110,17 @@ impl Api {
         };
         let events = self.newest_events(&filter, read, call).await?;
         let Some(last) = events.last() else { return Ok(None) };
-        let of_last = || events.iter().filter(|event| event.sandbox_id == last.sandbox_id);
-        let ended = of_last().rev().find(|event| event.r#type() == EventType::SandboxTerminating);
-        let cause = ended.unwrap_or(last);
-        let failed = of_last().rev().find(|event| event.r#type() == EventType::SandboxFailed);
-        let before =
+        // A name may have belonged to several sandboxes. The newest event selects the last of them.
+        let own_events = || events.iter().filter(|event| event.sandbox_id == last.sandbox_id);
+        let termination = own_events().rev().find(|event| event.r#type() == EventType::SandboxTerminating);
+        let cause = termination.unwrap_or(last);
+        let failed = own_events().rev().find(|event| event.r#type() == EventType::SandboxFailed);
+        let earlier_failure =
             failed.map_or_else(String::new, |failed| format!(" It had failed earlier: {}.", failed.reason));
-        let summary =
-            format!("The sandbox no longer exists: {} (actor: {}).{before}", cause.reason, cause.actor);
+        let summary = format!(
+            "The sandbox no longer exists: {} (actor: {}).{earlier_failure}",
+            cause.reason, cause.actor
+        );
         let sandbox = v1::Sandbox {
             sandbox_id: last.sandbox_id.clone(),
             namespace: last.namespace.clone(),
@@ -140,7 +144,7 @@ impl Api {
         read: &Read,
         call: &Call,
     ) -> Result<Vec<v1::Event>, Status> {
-        let found = self.parts().searcher.events(read.state.revision(), filter, EVENTS, call.deadline);
+        let found = self.parts().searcher.events(read.state.revision(), filter, MAX_EVENTS, call.deadline);
         let found = self.unless_stopped(found).await?.map_err(|error| history_status(&error))?;
         Ok(found.events.into_iter().filter(|event| event.volume.is_none()).collect())
     }

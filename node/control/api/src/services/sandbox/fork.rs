@@ -17,7 +17,7 @@ use crate::services::Api;
 use crate::services::call::{Call, DEFAULT_DEADLINE};
 use crate::services::status::{Problem, fault};
 
-/// How often a fork looks at its source.
+/// How often a fork checks its source.
 const CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
 impl Api {
@@ -48,7 +48,7 @@ impl Api {
         }
         let forking = Box::pin(self.copy_source(state, request, from_last_checkpoint, call.clone()));
         match source {
-            Some(source) => self.before_expiry(&source, &call, forking).await.0,
+            Some(source) => self.before_expiry(&source, &call, forking).await.result,
             None => forking.await,
         }
     }
@@ -86,17 +86,19 @@ impl Api {
         let uploading =
             source.filter(|source| is_uploading_root(&state, source)).map(|source| source.id.clone());
         let wants_memory = !from_last_checkpoint && fork.files_only.is_none();
-        let source = source.filter(|source| wants_memory && source.spec.template.machine_mount().is_some());
+        let to_save = source
+            .filter(|source| wants_memory && source.spec.template.machine_mount().is_some())
+            .map(|source| source.id.clone());
         let key = request
             .id
             .as_ref()
             .map(|caller| RequestKey { namespace: request.command.namespace(), id: caller.id.clone() });
+        // A request that was decided before gets its earlier result, so nothing is copied for it again.
         let is_retry = key.is_some_and(|key| state.remembered_result(&key).is_some());
-        let source = source.map(|source| source.id.clone());
         // Holding a state forces copy-on-write.
         drop(state);
         if let Some(source) = to_commit.filter(|_| !is_retry) {
-            self.try_copy(&request, &call).await?;
+            self.dry_run_copy(&request, &call).await?;
             let image = Box::pin(self.commit(&source, &call)).await?.into_image(&source)?;
             if let Command::ForkSandbox { fork, .. } = &mut request.command {
                 fork.image = Some(image);
@@ -105,14 +107,14 @@ impl Api {
         if let Some(id) = uploading.filter(|_| !is_retry) {
             self.unless_cut_off(self.until_root_uploaded(&id, &call)).await??;
         }
-        let Some(id) = source else {
+        let Some(id) = to_save else {
             return self.submit_copy(request, from_last_checkpoint, &call).await;
         };
         let copy = Request { command: step(&request, ForkMemory::Copy), ..request.clone() };
         if is_retry {
             return self.submit(copy, call.deadline).await;
         }
-        self.try_copy(&request, &call).await?;
+        self.dry_run_copy(&request, &call).await?;
         // The source must be resumed even if the caller disconnects. The call's deadline ends the task.
         let api = self.clone();
         let forking = tokio::spawn(in_current_trace(async move {
@@ -129,27 +131,24 @@ impl Api {
     async fn save_and_copy(&self, copy: Request, id: &SandboxId, call: &Call) -> Result<Outcome, Status> {
         let replica = self.parts().raft.replica();
         let revision = || replica.look(|view| view.state.sandbox(id).map(|source| source.status.revision));
-        let progress = || {
-            replica.look(|view| {
-                let source =
-                    view.state.sandbox(id).filter(|source| view.state.has_memory_outside_store(source))?;
-                Some(source.status.phase == Phase::Running && !source.is_saving())
-            })
-        };
+        let memory = || replica.look(|view| memory_of(&view.state, id));
         while Instant::now() < call.deadline {
-            match progress() {
-                Some(true) => drop(self.order(step(&copy, ForkMemory::Save), call).await?),
-                Some(false) => {}
-                None => {
+            match memory() {
+                Memory::Running => {
+                    self.submit_idempotent(step(&copy, ForkMemory::Save), call).await?;
+                }
+                Memory::Saving => {}
+                Memory::StoredOrNone => {
                     let seen = revision();
                     // A source without memory may have volumes that are newer than their checkpoints.
                     let is_saved = replica.look(|view| {
                         view.state.sandbox(id).is_some_and(|source| view.state.saved_memory(source).is_some())
                     });
                     let forked = self.submit_copy(copy.clone(), is_saved, call).await;
+                    // A failure is final unless the source has changed meanwhile. The read lets this node see that.
                     if forked.is_ok()
                         || self.read(None, call.deadline).await.is_err()
-                        || (progress().is_none() && revision() == seen)
+                        || (memory() == Memory::StoredOrNone && revision() == seen)
                     {
                         return forked;
                     }
@@ -183,9 +182,27 @@ impl Api {
         let target = Target { sandbox, expected_revision: None };
         call.deadline = Instant::now() + DEFAULT_DEADLINE;
         let resume = Command::StartSandbox { target, mode: Some(StartMode::Resume), wait: true, queue: None };
-        if let Err(status) = self.order(resume, &call).await {
+        if let Err(status) = self.submit_idempotent(resume, &call).await {
             tracing::warn!(id = %source.id, error = status.message(), "cannot resume the source of a copy");
         }
+    }
+}
+
+/// Where the memory of a fork's source is.
+#[derive(PartialEq, Eq)]
+enum Memory {
+    /// In a running sandbox, which has to be suspended first.
+    Running,
+    /// On its way to the store.
+    Saving,
+    StoredOrNone,
+}
+
+fn memory_of(state: &State, id: &SandboxId) -> Memory {
+    match state.sandbox(id).filter(|source| state.has_memory_outside_store(source)) {
+        Some(source) if source.status.phase == Phase::Running && !source.is_saving() => Memory::Running,
+        Some(_) => Memory::Saving,
+        None => Memory::StoredOrNone,
     }
 }
 

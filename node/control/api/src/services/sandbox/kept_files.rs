@@ -11,6 +11,7 @@ use sandkeeper_telemetry::trace::in_current_trace;
 use tokio::time::{Instant, sleep};
 use tonic::Status;
 
+use super::expiry::Copied;
 use crate::services::Api;
 use crate::services::call::{Call, DEFAULT_DEADLINE};
 use crate::services::catalog::commit::Committed;
@@ -50,12 +51,12 @@ impl Api {
         call: &Call,
     ) -> Result<Outcome, Status> {
         if let Err(status) = self.keep_files(frozen, call).await {
-            let now =
+            let current =
                 self.read(None, Instant::now() + DEFAULT_DEADLINE).await?.state.sandbox(&frozen.id).cloned();
             // Its name may belong to another sandbox by now.
-            let now = now.filter(|now| now.status.phase != Phase::Terminating);
-            let now =
-                now.ok_or_else(|| rejected(Rejection::SandboxNotFound(frozen.spec.name.to_string())))?;
+            let now = current
+                .filter(|now| now.status.phase != Phase::Terminating)
+                .ok_or_else(|| rejected(Rejection::SandboxNotFound(frozen.spec.name.to_string())))?;
             if now.status.generation != frozen.status.generation {
                 let text = format!("{} was restarted while its files were being copied", frozen.spec.name);
                 return Err(rejected(Rejection::FailedPrecondition(text)));
@@ -88,12 +89,12 @@ impl Api {
         }
         let commit = Box::pin(self.commit(sandbox, call));
         // The leader repeats a copy that fails, which would postpone the expiry for ever.
-        let (image, revision) = if call.actor == Actor::Leader {
-            (commit.await, revision)
+        let Copied { result: committed, revision } = if call.actor == Actor::Leader {
+            Copied { result: commit.await, revision }
         } else {
             self.before_expiry(sandbox, call, commit).await
         };
-        let image = match image? {
+        let image = match committed? {
             Committed::Lost(reason) if sandbox.has_uncopied_layer() => {
                 return self.report_loss(sandbox, reason, call).await;
             }
@@ -101,7 +102,7 @@ impl Api {
         };
         let by_id = SandboxRef::Id { namespace: sandbox.spec.name.namespace.clone(), id: sandbox.id.clone() };
         let target = Target { sandbox: by_id, expected_revision: Some(revision) };
-        self.order(Command::KeepFiles { target, image }, call).await.map(drop)
+        self.submit_idempotent(Command::KeepFiles { target, image }, call).await.map(drop)
     }
 
     /// Passes on that an agent no longer has a sandbox's layer.
@@ -113,7 +114,7 @@ impl Api {
         let state = ReportedState::LayerLost { reason };
         let report =
             Report { agent: agent.clone(), incarnation, sandbox_id: sandbox.id.clone(), generation, state };
-        self.order(Command::Report(report), call).await.map(drop)
+        self.submit_idempotent(Command::Report(report), call).await.map(drop)
     }
 }
 

@@ -12,7 +12,7 @@ use tokio::time::{Instant, sleep};
 use crate::services::Api;
 use crate::services::call::{Call, DEFAULT_CHECKPOINT_DEADLINE};
 
-/// How often the leader looks for work.
+/// How often the leader checks for work.
 const INTERVAL: Duration = Duration::from_millis(250);
 /// The pause after a failure. It doubles, because each attempt reads the files again.
 const FIRST_PAUSE: Duration = Duration::from_secs(1);

@@ -14,7 +14,7 @@ use tokio::time::{Instant, timeout_at};
 use tonic::{Code, Status};
 
 use super::pages::PageToken;
-use super::scan;
+use super::scan::{self, PageById, PageByStart};
 use crate::services::convert::sandbox::list::{Filter, checksum, page_size, start_order};
 use crate::services::status::{Problem, rejected, shutting_down};
 use crate::services::{Api, Read};
@@ -29,10 +29,11 @@ impl Api {
         wire: v1::ListSandboxesRequest,
         deadline: Instant,
     ) -> Result<v1::ListSandboxesResponse, Status> {
-        let filter = Filter::read(&wire).map_err(rejected)?;
+        let filter = Filter::decode(&wire).map_err(rejected)?;
         if let Some(order) = start_order(&wire).map_err(rejected)? {
             let read = self.read(wire.read, deadline).await?;
-            let (sandboxes, positions) = scan::by_start(&read.state, &filter, &order, page_size(&wire)).await;
+            let PageByStart { sandboxes, positions } =
+                scan::by_start(&read.state, &filter, &order, page_size(&wire)).await;
             return Ok(v1::ListSandboxesResponse {
                 header: Some(self.header(&read)),
                 sandboxes,
@@ -79,8 +80,8 @@ impl Api {
         filter: &Filter,
         after: Option<SandboxId>,
     ) -> v1::ListSandboxesResponse {
-        let (sandboxes, last) = scan::by_id(&read.state, filter, after, page_size(wire)).await;
-        let next_page_token = last.map_or_else(String::new, |last| {
+        let PageById { sandboxes, next } = scan::by_id(&read.state, filter, after, page_size(wire)).await;
+        let next_page_token = next.map_or_else(String::new, |last| {
             self.inner.pages.keep(&read.state, &wire.namespace, Instant::now());
             PageToken { revision: read.state.revision(), filter: checksum(wire), last }.encode()
         });
@@ -99,10 +100,10 @@ impl Api {
         let asked = raft.others().all().into_iter().map(|(id, member)| async move {
             raft.peers().page_client(&member.peer_address, id).ok()?.read_page(wire.clone()).await.ok()
         });
-        let mut answers: FuturesUnordered<_> = asked.collect();
+        let mut responses: FuturesUnordered<_> = asked.collect();
         let deadline = deadline.min(Instant::now() + PEER_TIMEOUT);
         loop {
-            if let Some(page) = timeout_at(deadline, answers.next()).await.ok()?? {
+            if let Some(page) = timeout_at(deadline, responses.next()).await.ok()?? {
                 return Some(page.into_inner());
             }
         }
@@ -123,7 +124,7 @@ impl PageReader for PeerPages {
     ) -> BoxFuture<'static, Result<v1::ListSandboxesResponse, Status>> {
         let api = self.api.clone();
         let page = self.threads.spawn(async move {
-            let filter = Filter::read(&wire).map_err(rejected)?;
+            let filter = Filter::decode(&wire).map_err(rejected)?;
             api.later_page(&wire, &filter).await
         });
         Box::pin(async move { page.await.map_err(|_| shutting_down())? })

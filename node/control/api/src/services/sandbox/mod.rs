@@ -21,18 +21,18 @@ use futures::stream::BoxStream;
 use sandkeeper_proto::v1;
 use sandkeeper_proto::v1::sandbox_service_server::SandboxService;
 use sandkeeper_statemachine::{
-    Actor, BOXES_SINCE, Command, Mode, Outcome, Rejection, Request as CoreRequest, RequestKey, Revision,
-    Sandbox, VOLUMES_SINCE,
+    BOXES_SINCE, Command, Mode, Outcome, Request as CoreRequest, RequestKey, Revision, Sandbox, VOLUMES_SINCE,
 };
 use tokio::time::Instant;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::call::{Call, DEFAULT_CHECKPOINT_DEADLINE, DEFAULT_DEADLINE, DEFAULT_LONG_DEADLINE};
-use super::convert::Retention;
 use super::convert::sandbox::target::only_sandbox_ref;
 use super::convert::sandbox::{self as convert, create, request as sandbox_request};
-use super::scope::Namespaced;
-use super::status::{Answer, fault, rejected};
+use super::scope::Confined;
+use super::submit::Submission;
+
+use super::status::{RpcResult, fault, rejected};
 use super::{Api, Read};
 use crate::limits::CreateRate;
 
@@ -99,28 +99,20 @@ impl Api {
         replica.look(|view| convert::sandbox(sandbox, &view.state))
     }
 
-    /// Decodes a request into its command and deadline.
-    pub(super) fn command<T: Namespaced>(
+    async fn create(
         &self,
-        request: Request<T>,
-        convert: impl FnOnce(&T, Actor, &Retention) -> Result<CoreRequest, Rejection>,
-    ) -> Result<(CoreRequest, Instant), Status> {
-        let (call, wire) = Call::confined(request, DEFAULT_DEADLINE)?;
-        let request = convert(&wire, call.actor, &self.parts().retention);
-        Ok((request.map_err(rejected)?, call.deadline))
-    }
-
-    async fn create(&self, request: Request<v1::CreateSandboxRequest>) -> Answer<v1::CreateSandboxResponse> {
+        request: Request<v1::CreateSandboxRequest>,
+    ) -> RpcResult<v1::CreateSandboxResponse> {
         let strong = request.get_ref().mode() == v1::Mode::Strong || !request.get_ref().template.is_empty();
-        let (call, mut wire) =
+        let Confined { call, mut wire } =
             Call::confined(request, if strong { DEFAULT_LONG_DEADLINE } else { DEFAULT_DEADLINE })?;
         self.seal_create(&mut wire)?;
         let request = create::create(wire, call.actor, &self.parts().retention).map_err(rejected)?;
-        self.make(&Arc::new(request), call.deadline).await.map(Response::new)
+        self.run_create(&Arc::new(request), call.deadline).await.map(Response::new)
     }
 
     /// Submits a create. A STRONG create also waits until the sandbox runs.
-    pub(super) async fn make(
+    pub(super) async fn run_create(
         &self,
         request: &Arc<CoreRequest>,
         deadline: Instant,
@@ -141,7 +133,8 @@ impl Api {
         let began = Instant::now();
         let written = match (waits_for, self.submit(Arc::clone(request), deadline).await?) {
             (Some(key), Outcome::Sandbox { sandbox, revision, duplicate }) => {
-                let (running, at) = Box::pin(self.until_it_runs(&sandbox, revision, &key, deadline)).await?;
+                let wait::Ran { sandbox: running, revision: at } =
+                    Box::pin(self.until_it_runs(&sandbox, revision, &key, deadline)).await?;
                 if sandbox.spec.template.is_claimed()
                     && self.parts().raft.replica().look(|view| view.state.is_claim_with_egress(&sandbox))
                 {
@@ -181,7 +174,7 @@ impl SandboxService for Api {
     async fn create_sandbox(
         &self,
         request: Request<v1::CreateSandboxRequest>,
-    ) -> Answer<v1::CreateSandboxResponse> {
+    ) -> RpcResult<v1::CreateSandboxResponse> {
         self.create(request).await
     }
 
@@ -190,26 +183,29 @@ impl SandboxService for Api {
     async fn create_sandboxes(
         &self,
         request: Request<Streaming<v1::CreateSandboxesRequest>>,
-    ) -> Answer<Self::CreateSandboxesStream> {
-        let call = Call::of(&request, DEFAULT_DEADLINE)?;
-        let creates = CreateRate::of(&request).pace(request.into_inner());
+    ) -> RpcResult<Self::CreateSandboxesStream> {
+        let call = Call::from_request(&request, DEFAULT_DEADLINE)?;
+        let creates = CreateRate::from_request(&request).pace(request.into_inner());
         self.create_stream(creates, call.actor).map(Response::new)
     }
 
     async fn batch_create_sandboxes(
         &self,
         request: Request<v1::BatchCreateSandboxesRequest>,
-    ) -> Answer<v1::BatchCreateSandboxesResponse> {
-        CreateRate::of(&request).take(request.get_ref().creates.len())?;
-        let (call, wire) = Call::confined(request, DEFAULT_DEADLINE)?;
+    ) -> RpcResult<v1::BatchCreateSandboxesResponse> {
+        CreateRate::from_request(&request).take(request.get_ref().creates.len())?;
+        let Confined { call, wire } = Call::confined(request, DEFAULT_DEADLINE)?;
         let timer = self.parts().metrics.creates.start("batch");
         let created = self.batch(wire, call).await;
         timer.finish(created.as_ref().map(|response| response.duplicate));
         created.map(Response::new)
     }
 
-    async fn get_sandbox(&self, request: Request<v1::GetSandboxRequest>) -> Answer<v1::GetSandboxResponse> {
-        let (call, request) = Call::confined(request, DEFAULT_DEADLINE)?;
+    async fn get_sandbox(
+        &self,
+        request: Request<v1::GetSandboxRequest>,
+    ) -> RpcResult<v1::GetSandboxResponse> {
+        let Confined { call, wire: request } = Call::confined(request, DEFAULT_DEADLINE)?;
         let wanted = only_sandbox_ref(request.r#ref.as_ref()).map_err(rejected)?;
         let read: Read = self.read(request.read, call.deadline).await?;
         let scope = call.scope();
@@ -225,8 +221,8 @@ impl SandboxService for Api {
     async fn list_sandboxes(
         &self,
         request: Request<v1::ListSandboxesRequest>,
-    ) -> Answer<v1::ListSandboxesResponse> {
-        let (call, wire) = Call::confined(request, DEFAULT_DEADLINE)?;
+    ) -> RpcResult<v1::ListSandboxesResponse> {
+        let Confined { call, wire } = Call::confined(request, DEFAULT_DEADLINE)?;
         let mut page = self.list(wire, call.deadline).await?;
         call.scope().redact(&mut page.sandboxes);
         Ok(Response::new(page))
@@ -235,9 +231,9 @@ impl SandboxService for Api {
     async fn update_sandbox(
         &self,
         request: Request<v1::UpdateSandboxRequest>,
-    ) -> Answer<v1::UpdateSandboxResponse> {
+    ) -> RpcResult<v1::UpdateSandboxResponse> {
         let may_pull = !request.get_ref().image.is_empty();
-        let (call, mut wire) =
+        let Confined { call, mut wire } =
             Call::confined(request, if may_pull { DEFAULT_CHECKPOINT_DEADLINE } else { DEFAULT_DEADLINE })?;
         self.seal_update(&mut wire, &call).await?;
         let deadline = call.deadline;
@@ -267,8 +263,8 @@ impl SandboxService for Api {
     async fn reset_sandbox(
         &self,
         request: Request<v1::ResetSandboxRequest>,
-    ) -> Answer<v1::ResetSandboxResponse> {
-        let (command, deadline) = self.command(request, sandbox_request::reset)?;
+    ) -> RpcResult<v1::ResetSandboxResponse> {
+        let Submission { request: command, deadline } = self.decode(request, sandbox_request::reset)?;
         let Written { sandbox, at, .. } = self.change(command, deadline).await?;
         let header = Some(self.header_written(at));
         Ok(Response::new(v1::ResetSandboxResponse { header, sandbox: Some(sandbox) }))
@@ -277,14 +273,14 @@ impl SandboxService for Api {
     async fn stop_sandbox(
         &self,
         request: Request<v1::StopSandboxRequest>,
-    ) -> Answer<v1::StopSandboxResponse> {
+    ) -> RpcResult<v1::StopSandboxResponse> {
         let Written { sandbox, at, .. } = if request.get_ref().keep_files {
-            let (call, wire) = Call::confined(request, DEFAULT_CHECKPOINT_DEADLINE)?;
+            let Confined { call, wire } = Call::confined(request, DEFAULT_CHECKPOINT_DEADLINE)?;
             let command = sandbox_request::stop(&wire, call.actor.clone(), &self.parts().retention);
             let deadline = call.deadline;
             self.written(self.stop_keeping_files(command.map_err(rejected)?, call).await?, deadline).await?
         } else {
-            let (command, deadline) = self.command(request, sandbox_request::stop)?;
+            let Submission { request: command, deadline } = self.decode(request, sandbox_request::stop)?;
             self.change(command, deadline).await?
         };
         let header = Some(self.header_written(at));
@@ -294,8 +290,8 @@ impl SandboxService for Api {
     async fn start_sandbox(
         &self,
         request: Request<v1::StartSandboxRequest>,
-    ) -> Answer<v1::StartSandboxResponse> {
-        let (command, deadline) = self.command(request, sandbox_request::start)?;
+    ) -> RpcResult<v1::StartSandboxResponse> {
+        let Submission { request: command, deadline } = self.decode(request, sandbox_request::start)?;
         let Written { sandbox, at, .. } = self.change(command, deadline).await?;
         let header = Some(self.header_written(at));
         Ok(Response::new(v1::StartSandboxResponse { header, sandbox: Some(sandbox) }))
@@ -304,8 +300,8 @@ impl SandboxService for Api {
     async fn suspend_sandbox(
         &self,
         request: Request<v1::SuspendSandboxRequest>,
-    ) -> Answer<v1::SuspendSandboxResponse> {
-        let (command, deadline) = self.command(request, sandbox_request::suspend)?;
+    ) -> RpcResult<v1::SuspendSandboxResponse> {
+        let Submission { request: command, deadline } = self.decode(request, sandbox_request::suspend)?;
         let (Written { sandbox, at, .. }, warning) = self.change_terms(command, deadline).await?;
         let header = Some(self.header_written(at));
         Ok(Response::new(v1::SuspendSandboxResponse { header, sandbox: Some(sandbox), warning }))
@@ -314,11 +310,11 @@ impl SandboxService for Api {
     async fn resume_sandbox(
         &self,
         mut request: Request<v1::ResumeSandboxRequest>,
-    ) -> Answer<v1::ResumeSandboxResponse> {
+    ) -> RpcResult<v1::ResumeSandboxResponse> {
         // An older cluster has no saved memory, so no resume needs capacity.
         let version = self.parts().raft.replica().look(|view| view.state.cluster_version());
         request.get_mut().wait_for_capacity &= version >= BOXES_SINCE;
-        let (command, deadline) = self.command(request, sandbox_request::resume)?;
+        let Submission { request: command, deadline } = self.decode(request, sandbox_request::resume)?;
         let (Written { sandbox, at, .. }, warning) = self.change_terms(command, deadline).await?;
         let header = Some(self.header_written(at));
         Ok(Response::new(v1::ResumeSandboxResponse { header, sandbox: Some(sandbox), warning }))
@@ -327,8 +323,8 @@ impl SandboxService for Api {
     async fn fork_sandbox(
         &self,
         request: Request<v1::ForkSandboxRequest>,
-    ) -> Answer<v1::ForkSandboxResponse> {
-        let (call, wire) = Call::confined(request, DEFAULT_CHECKPOINT_DEADLINE)?;
+    ) -> RpcResult<v1::ForkSandboxResponse> {
+        let Confined { call, wire } = Call::confined(request, DEFAULT_CHECKPOINT_DEADLINE)?;
         let command = sandbox_request::fork(&wire, call.actor.clone(), &self.parts().retention);
         let command = command.map_err(rejected)?;
         let deadline = call.deadline;
@@ -341,14 +337,14 @@ impl SandboxService for Api {
     async fn terminate_sandbox(
         &self,
         mut request: Request<v1::TerminateSandboxRequest>,
-    ) -> Answer<v1::TerminateSandboxResponse> {
+    ) -> RpcResult<v1::TerminateSandboxResponse> {
         // An older cluster has no volumes, and its leader may not know the guarded command.
         if request.get_ref().only_without_volumes {
-            let deadline = Call::of(&request, DEFAULT_DEADLINE)?.deadline;
+            let deadline = Call::from_request(&request, DEFAULT_DEADLINE)?.deadline;
             let version = self.read(None, deadline).await?.state.cluster_version();
             request.get_mut().only_without_volumes = version >= VOLUMES_SINCE;
         }
-        let (command, deadline) = self.command(request, sandbox_request::terminate)?;
+        let Submission { request: command, deadline } = self.decode(request, sandbox_request::terminate)?;
         let Written { sandbox, at, .. } = self.change(command, deadline).await?;
         let header = Some(self.header_written(at));
         Ok(Response::new(v1::TerminateSandboxResponse { header, sandbox: Some(sandbox) }))
@@ -357,8 +353,8 @@ impl SandboxService for Api {
     async fn wait_sandbox(
         &self,
         request: Request<v1::WaitSandboxRequest>,
-    ) -> Answer<v1::WaitSandboxResponse> {
-        let (call, wire) = Call::confined(request, DEFAULT_LONG_DEADLINE)?;
+    ) -> RpcResult<v1::WaitSandboxResponse> {
+        let Confined { call, wire } = Call::confined(request, DEFAULT_LONG_DEADLINE)?;
         let mut response = self.wait(&wire, &call).await?;
         call.scope().redact(&mut response.sandbox);
         Ok(Response::new(response))
@@ -367,8 +363,8 @@ impl SandboxService for Api {
     async fn explain_sandbox(
         &self,
         request: Request<v1::ExplainSandboxRequest>,
-    ) -> Answer<v1::ExplainSandboxResponse> {
-        let (call, wire) = Call::confined(request, DEFAULT_DEADLINE)?;
+    ) -> RpcResult<v1::ExplainSandboxResponse> {
+        let Confined { call, wire } = Call::confined(request, DEFAULT_DEADLINE)?;
         let mut response = self.explain(wire, &call).await?;
         call.scope().redact(&mut response.sandbox);
         Ok(Response::new(response))
@@ -376,16 +372,19 @@ impl SandboxService for Api {
 
     type StreamLogsStream = BoxStream<'static, Result<v1::StreamLogsResponse, Status>>;
 
-    async fn stream_logs(&self, request: Request<v1::StreamLogsRequest>) -> Answer<Self::StreamLogsStream> {
-        let (call, wire) = Call::confined(request, DEFAULT_DEADLINE)?;
+    async fn stream_logs(
+        &self,
+        request: Request<v1::StreamLogsRequest>,
+    ) -> RpcResult<Self::StreamLogsStream> {
+        let Confined { call, wire } = Call::confined(request, DEFAULT_DEADLINE)?;
         self.logs(wire, &call).await.map(Response::new)
     }
 
     async fn get_sandbox_stats(
         &self,
         request: Request<v1::GetSandboxStatsRequest>,
-    ) -> Answer<v1::GetSandboxStatsResponse> {
-        let call = Call::of(&request, DEFAULT_DEADLINE)?;
+    ) -> RpcResult<v1::GetSandboxStatsResponse> {
+        let call = Call::from_request(&request, DEFAULT_DEADLINE)?;
         let task = v1::exec_task::Task::Stats(v1::StatsTask { history: request.get_ref().history });
         let stats = self.run_task(&call, request.into_inner().r#ref, task).await?.stats;
         Ok(Response::new(v1::GetSandboxStatsResponse { stats }))
@@ -396,8 +395,8 @@ impl SandboxService for Api {
     async fn forward_port(
         &self,
         request: Request<Streaming<v1::ForwardPortRequest>>,
-    ) -> Answer<Self::ForwardPortStream> {
-        let call = Call::of(&request, DEFAULT_DEADLINE)?;
+    ) -> RpcResult<Self::ForwardPortStream> {
+        let call = Call::from_request(&request, DEFAULT_DEADLINE)?;
         self.forward(request.into_inner(), &call).await.map(Response::new)
     }
 
@@ -406,8 +405,8 @@ impl SandboxService for Api {
     async fn exec_sandbox(
         &self,
         request: Request<Streaming<v1::ExecSandboxRequest>>,
-    ) -> Answer<Self::ExecSandboxStream> {
-        let call = Call::of(&request, DEFAULT_DEADLINE)?;
+    ) -> RpcResult<Self::ExecSandboxStream> {
+        let call = Call::from_request(&request, DEFAULT_DEADLINE)?;
         self.exec(request.into_inner(), call).await.map(Response::new)
     }
 }

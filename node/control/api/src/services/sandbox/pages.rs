@@ -41,11 +41,7 @@ impl PageToken {
         bytes.extend(self.filter.to_be_bytes());
         bytes.extend(self.last.to_string().bytes());
         bytes.extend(crc32fast::hash(&bytes).to_be_bytes());
-        bytes
-            .iter()
-            .flat_map(|byte| [byte >> 4, byte & 15])
-            .filter_map(|digit| char::from_digit(digit.into(), 16))
-            .collect()
+        hex::encode(bytes)
     }
 
     /// Decodes a token of a list with this filter.
@@ -62,7 +58,11 @@ impl PageToken {
     }
 
     fn parse(text: &str) -> Option<Self> {
-        let bytes = unhex(text)?;
+        // The longest id has 63 bytes.
+        if text.len() > 2 * (FIXED_BYTES + 64) {
+            return None;
+        }
+        let bytes = hex::decode(text).ok()?;
         let (body, checksum) = bytes.split_last_chunk::<4>()?;
         if bytes.len() < FIXED_BYTES || crc32fast::hash(body) != u32::from_be_bytes(*checksum) {
             return None;
@@ -75,16 +75,6 @@ impl PageToken {
         let filter = u32::from_be_bytes(*filter);
         (*version == VERSION).then_some(Self { revision, filter, last })
     }
-}
-
-fn unhex(text: &str) -> Option<Vec<u8>> {
-    // The longest id has 63 bytes.
-    if text.len() > 2 * (FIXED_BYTES + 64) || !text.len().is_multiple_of(2) || !text.is_ascii() {
-        return None;
-    }
-    let digit = |byte: u8| char::from(byte).to_digit(16);
-    let pair = |pair: &[u8]| u8::try_from(digit(pair[0])? * 16 + digit(pair[1])?).ok();
-    text.as_bytes().chunks_exact(2).map(pair).collect()
 }
 
 /// The states of unfinished lists.
@@ -238,7 +228,7 @@ mod tests {
     #[test]
     fn fuzz_page_tokens() {
         let text = token().encode();
-        let without_checksum = unhex(&text[..text.len() - 8]).unwrap();
+        let without_checksum = hex::decode(&text[..text.len() - 8]).unwrap();
         test_fuzz::fuzz!("page tokens", [without_checksum, text.into_bytes()], |bytes: &[u8]| {
             let checked = bytes.iter().copied().chain(crc32fast::hash(bytes).to_be_bytes());
             let hex = checked.map(|byte| format!("{byte:02x}")).collect::<Vec<_>>().concat();

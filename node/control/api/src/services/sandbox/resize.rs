@@ -2,7 +2,8 @@
 
 use sandkeeper_proto::v1;
 use sandkeeper_proto::v1::exec_task::Task;
-use sandkeeper_statemachine::{Capabilities, Command, Phase, Rejection, Request, Sandbox, State};
+use sandkeeper_statemachine::{Command, Phase, Rejection, Request, Sandbox, State};
+use sandkeeper_vocabulary::capabilities;
 use tonic::Status;
 
 use crate::services::Api;
@@ -15,7 +16,7 @@ fn shrinks(state: &State, sandbox: &Sandbox, limit: u64) -> bool {
     sandbox.status.phase == Phase::Running
         && !(1..=limit).contains(&sandbox.spec.template.resources.memory_bytes)
         && agent
-            .is_some_and(|agent| agent.spec.effective_capabilities().features.contains(Capabilities::RESIZE))
+            .is_some_and(|agent| agent.spec.effective_capabilities().features.contains(capabilities::RESIZE))
 }
 
 impl Api {

@@ -25,38 +25,40 @@ struct Page<P> {
     next: Option<P>,
 }
 
-/// Returns a page by id, and the id after which the next page begins.
-pub(super) async fn by_id(
-    state: &State,
-    filter: &Filter,
-    after: Option<SandboxId>,
-    size: usize,
-) -> (Vec<v1::Sandbox>, Option<SandboxId>) {
+/// A page of a list by id.
+pub(super) struct PageById {
+    pub sandboxes: Vec<v1::Sandbox>,
+    /// The next page begins after this. `None` on the last page.
+    pub next: Option<SandboxId>,
+}
+
+/// A page of a list by start time.
+pub(super) struct PageByStart {
+    pub sandboxes: Vec<v1::Sandbox>,
+    pub positions: v1::StartPage,
+}
+
+pub(super) async fn by_id(state: &State, filter: &Filter, after: Option<SandboxId>, size: usize) -> PageById {
     let listing = state.listing();
     let search = filter.search();
     let candidates = listing.by_id(&search, after.as_ref()).map(with_id);
     let page = fill(state, filter, Box::new(candidates), size, gap_between).await;
-    (page.sandboxes, page.next)
+    PageById { sandboxes: page.sandboxes, next: page.next }
 }
 
 fn with_id(sandbox: &Sandbox) -> (&SandboxId, &Sandbox) {
     (&sandbox.id, sandbox)
 }
 
-/// Returns a page by start time.
-pub(super) async fn by_start(
-    state: &State,
-    filter: &Filter,
-    order: &StartOrder,
-    size: usize,
-) -> (Vec<v1::Sandbox>, v1::StartPage) {
+pub(super) async fn by_start(state: &State, filter: &Filter, order: &StartOrder, size: usize) -> PageByStart {
     let listing = state.listing();
     let candidates = Box::new(listing.by_start(&filter.search(), order));
     let page = fill(state, filter, candidates, size, |_, _| None).await;
     let encode =
         |StartPosition { start_micros, id }| v1::StartPosition { start_micros, sandbox_id: id.to_string() };
     let start_micros = page.positions.iter().map(|position| position.start_micros).collect();
-    (page.sandboxes, v1::StartPage { start_micros, next: page.next.map(encode) })
+    let positions = v1::StartPage { start_micros, next: page.next.map(encode) };
+    PageByStart { sandboxes: page.sandboxes, positions }
 }
 
 /// The caller sees the position at which a page ends, so it must not name a sandbox of another namespace. After such a
@@ -75,8 +77,9 @@ async fn fill<'a, P: Clone + Sync>(
         if index % SCAN_STEP == SCAN_STEP - 1 {
             yield_now().await;
         }
-        if let Some((before, examined)) = previous.replace((position, sandbox))
-            && index - page.sandboxes.len() >= MAX_SKIPPED
+        let skipped = index - page.sandboxes.len();
+        if let Some((before, examined)) = previous
+            && skipped >= MAX_SKIPPED
         {
             page.next = if filter.includes_namespace(examined) {
                 Some(before.clone())
@@ -87,6 +90,7 @@ async fn fill<'a, P: Clone + Sync>(
                 break;
             }
         }
+        previous = Some((position, sandbox));
         if !filter.matches(sandbox) {
             continue;
         }

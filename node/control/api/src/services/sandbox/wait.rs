@@ -32,15 +32,15 @@ enum Progress {
     Lost(AgentId),
 }
 
-/// The outcome of a STRONG create in this state, or `None` if not yet known. `made` is the sandbox when the
+/// The outcome of a STRONG create in this state, or `None` if not yet known. `created` is the sandbox when the
 /// request was decided, which for a retry is later than its creation.
-fn progress(state: &State, made: &Sandbox, key: &RequestKey) -> Option<Progress> {
-    if made.status.ever_ran {
+fn progress(state: &State, created: &Sandbox, key: &RequestKey) -> Option<Progress> {
+    if created.status.ever_ran {
         // The leader may be ahead, and the response comes from this state.
-        let has_caught_up = state.sandbox(&made.id).is_none_or(|sandbox| sandbox.status.ever_ran);
+        let has_caught_up = state.sandbox(&created.id).is_none_or(|sandbox| sandbox.status.ever_ran);
         return has_caught_up.then_some(Progress::Ran);
     }
-    let Some(sandbox) = state.sandbox(&made.id) else {
+    let Some(sandbox) = state.sandbox(&created.id) else {
         return Some(match state.remembered_result(key) {
             Some(RequestResult::RolledBack { reason }) => Progress::RolledBack(reason),
             _ => Progress::Ended,
@@ -63,34 +63,41 @@ fn is_lost(state: &State, agent: &AgentId) -> bool {
     state.agent(agent).is_some_and(|agent| agent.status == AgentStatus::Lost)
 }
 
+/// The sandbox of a STRONG create that has run.
+pub(in crate::services) struct Ran {
+    pub sandbox: v1::Sandbox,
+    /// The revision of the state that showed this.
+    pub revision: Revision,
+}
+
 impl Api {
     /// Waits until the sandbox of a STRONG create runs. `revision` is that of its creation event.
     pub(in crate::services) async fn until_it_runs(
         &self,
-        made: &Sandbox,
+        created: &Sandbox,
         revision: Revision,
         key: &RequestKey,
         deadline: Instant,
-    ) -> Result<(v1::Sandbox, Revision), Status> {
-        let id = &made.id;
+    ) -> Result<Ran, Status> {
+        let id = &created.id;
         let replica = self.parts().raft.replica();
         let known = |view: &View| {
-            if view.revision() < revision { None } else { progress(&view.state, made, key) }
+            if view.revision() < revision { None } else { progress(&view.state, created, key) }
         };
         let wait = self.parts().waiters.until(id, replica, deadline, known);
         // The error carries the request id, without which a caller that set none could not retry.
         let waited =
             self.unless_cut_off(wait).await.map_err(|status| self.wait_on_elsewhere(&status, key))?;
         let Some((view, known)) = waited else {
-            return Err(not_running_yet(replica.state().sandbox(id).unwrap_or(made), key));
+            return Err(not_running_yet(replica.state().sandbox(id).unwrap_or(created), key));
         };
         match known {
             Progress::Ran => {
                 let sandbox = match view.state.sandbox(id) {
                     Some(now) => convert::sandbox(now, &view.state),
-                    None => convert::gone(convert::sandbox(made, &view.state)),
+                    None => convert::gone(convert::sandbox(created, &view.state)),
                 };
-                Ok((sandbox, view.revision()))
+                Ok(Ran { sandbox, revision: view.revision() })
             }
             Progress::RolledBack(reason) => Err(rejected(Rejection::RolledBack { reason })),
             Progress::Stopped => {
@@ -106,7 +113,7 @@ impl Api {
                 Err(Problem::new(Reason::AgentLost, text)
                     .with("sandbox_id", id)
                     .with("agent_id", &agent)
-                    .of_request(Some(&key.id))
+                    .with_request_id(Some(&key.id))
                     .status())
             }
             Progress::Ended => {
@@ -121,7 +128,7 @@ impl Api {
         let text = format!("{}; to keep waiting, {}", why.message(), how_to_repeat(&key.id));
         let reason =
             if self.parts().stop.is_cancelled() { Reason::ShuttingDown } else { Reason::Unavailable };
-        Problem::new(reason, text).of_request(Some(&key.id)).retry_after(Duration::ZERO).status()
+        Problem::new(reason, text).with_request_id(Some(&key.id)).retry_after(Duration::ZERO).status()
     }
 
     /// Waits until a sandbox is in one of the phases, or gone.
@@ -130,11 +137,12 @@ impl Api {
         wire: &v1::WaitSandboxRequest,
         call: &Call,
     ) -> Result<v1::WaitSandboxResponse, Status> {
-        let (wanted, phases) = sandbox_request::wait(wire).map_err(rejected)?;
+        let sandbox_request::Wait { sandbox: wanted, phases } =
+            sandbox_request::wait(wire).map_err(rejected)?;
         let read = self.read(None, call.deadline).await?;
         let found = match call.scope().find(&read.state, &wanted) {
             Ok(found) => Some(found.clone()),
-            Err(_) if phases.contains(&v1::Phase::Gone) => leaving(&read.state, &wanted).cloned(),
+            Err(_) if phases.contains(&v1::Phase::Gone) => terminating_sandbox(&read.state, &wanted).cloned(),
             Err(rejection) => return Err(rejected(&rejection)),
         };
         let Some(found) = found else {
@@ -165,13 +173,16 @@ impl Api {
                 let header = Some(self.header_at(view.revision(), true));
                 Ok(v1::WaitSandboxResponse { header, sandbox: Some(sandbox) })
             }
-            None => Err(still(&last, &phases)),
+            None => Err(still_waiting(&last, &phases)),
         }
     }
 }
 
 /// The newest sandbox that has released this name but is still terminating.
-pub(in crate::services) fn leaving<'a>(state: &'a State, wanted: &SandboxRef) -> Option<&'a Sandbox> {
+pub(in crate::services) fn terminating_sandbox<'a>(
+    state: &'a State,
+    wanted: &SandboxRef,
+) -> Option<&'a Sandbox> {
     let SandboxRef::Name(name) = wanted else { return None };
     state.sandbox_leaving(name)
 }
@@ -191,11 +202,11 @@ fn not_running_yet(sandbox: &Sandbox, key: &RequestKey) -> Status {
     Problem::new(Reason::NotRunningYet, text)
         .with("sandbox_id", &sandbox.id)
         .with("phase", &phase)
-        .of_request(Some(&key.id))
+        .with_request_id(Some(&key.id))
         .status()
 }
 
-fn still(sandbox: &Sandbox, phases: &[v1::Phase]) -> Status {
+fn still_waiting(sandbox: &Sandbox, phases: &[v1::Phase]) -> Status {
     let phase = sandbox.status.phase_name();
     let wanted: Vec<&str> =
         phases.iter().map(|phase| phase.as_str_name().trim_start_matches("PHASE_")).collect();
@@ -209,17 +220,17 @@ mod tests {
     use test_lives::world::{World, agent, incarnation};
 
     use super::*;
-    use crate::services::convert::target::find;
+    use crate::services::convert::sandbox::target::find;
 
     #[test]
     fn a_strong_create_is_followed_to_its_end() {
         let mut world = World::with_agent();
         let (id, key) = world.create_strong("web");
-        let made = world.state.sandbox(&id).unwrap().clone();
-        assert_eq!(progress(&world.state, &made, &key), None, "allocated, not yet running");
+        let created = world.state.sandbox(&id).unwrap().clone();
+        assert_eq!(progress(&world.state, &created, &key), None, "allocated, not yet running");
         let mut ran = world.clone();
         ran.report(&id, ReportedState::Running { endpoints: vec![], lease_revision: 0 });
-        assert_eq!(progress(&ran.state, &made, &key), Some(Progress::Ran));
+        assert_eq!(progress(&ran.state, &created, &key), Some(Progress::Ran));
         let asked_again = ran.state.sandbox(&id).unwrap().clone();
         assert_eq!(progress(&world.state, &asked_again, &key), None, "a retry waits for a lagging replica");
         assert_eq!(progress(&ran.state, &asked_again, &key), Some(Progress::Ran));
@@ -232,22 +243,25 @@ mod tests {
                 lease_over: false,
             },
         );
-        assert_eq!(progress(&ran.state, &made, &key), Some(Progress::Ran), "over, but it ran");
+        assert_eq!(progress(&ran.state, &created, &key), Some(Progress::Ran), "over, but it ran");
         ran.terminate(&id);
         assert!(ran.state.sandbox(&id).is_none());
         assert_eq!(progress(&ran.state, &asked_again, &key), Some(Progress::Ran), "the first answer again");
         let mut stopped = world.clone();
         stopped.run(Command::UpgradeCluster { version: VOLUMES_SINCE }, Actor::Leader);
         stopped.stop(&id);
-        assert_eq!(progress(&stopped.state, &made, &key), Some(Progress::Stopped));
+        assert_eq!(progress(&stopped.state, &created, &key), Some(Progress::Stopped));
         let mut lost = world.clone();
         lost.run(Command::LoseAgent { agent: agent(), incarnation: incarnation() }, Actor::Leader);
-        assert_eq!(progress(&lost.state, &made, &key), Some(Progress::Lost(agent())));
+        assert_eq!(progress(&lost.state, &created, &key), Some(Progress::Lost(agent())));
         let mut ended = world.clone();
         ended.terminate(&id);
-        assert_eq!(progress(&ended.state, &made, &key), Some(Progress::Ended));
+        assert_eq!(progress(&ended.state, &created, &key), Some(Progress::Ended));
         world.report(&id, ReportedState::StartFailed { reason: "no such program".into() });
-        assert_eq!(progress(&world.state, &made, &key), Some(Progress::RolledBack("no such program".into())));
+        assert_eq!(
+            progress(&world.state, &created, &key),
+            Some(Progress::RolledBack("no such program".into()))
+        );
     }
 
     #[test]
@@ -257,9 +271,9 @@ mod tests {
         let name = SandboxRef::Name(World::name("web"));
         world.terminate(&id);
         assert!(find(&world.state, &name).is_err());
-        assert_eq!(leaving(&world.state, &name).map(|sandbox| &sandbox.id), Some(&id));
+        assert_eq!(terminating_sandbox(&world.state, &name).map(|sandbox| &sandbox.id), Some(&id));
         world.report(&id, ReportedState::Absent);
-        assert!(leaving(&world.state, &name).is_none());
+        assert!(terminating_sandbox(&world.state, &name).is_none());
         assert_eq!(convert::never_seen(&name).phase(), v1::Phase::Gone);
         assert!(world.state.last_time() > Timestamp(0));
     }

@@ -28,16 +28,22 @@ pub(super) struct Scope {
     is_viewer: bool,
 }
 
+/// A call whose message names no namespace but its caller's.
+pub(super) struct Confined<T> {
+    pub call: Call,
+    pub wire: T,
+}
+
 impl Call {
     /// Reads a call, and confines its message to the caller's namespace.
     pub(super) fn confined<T: Namespaced>(
         request: Request<T>,
         default: Duration,
-    ) -> Result<(Self, T), Status> {
-        let call = Self::of(&request, default)?;
-        let mut message = request.into_inner();
-        message.confine(&call.scope())?;
-        Ok((call, message))
+    ) -> Result<Confined<T>, Status> {
+        let call = Self::from_request(&request, default)?;
+        let mut wire = request.into_inner();
+        wire.confine(&call.scope())?;
+        Ok(Confined { call, wire })
     }
 
     /// The share that pays for this call's work in `namespace`.
@@ -50,24 +56,24 @@ impl Call {
     }
 
     pub(super) fn scope(&self) -> Scope {
-        Scope::of(&self.actor)
+        Scope::for_actor(&self.actor)
     }
 }
 
 impl Scope {
-    pub(super) fn of(actor: &Actor) -> Self {
-        actor.principal().map_or_else(Self::default, |principal| Self::of_principal(principal))
+    pub(super) fn for_actor(actor: &Actor) -> Self {
+        actor.principal().map_or_else(Self::default, |principal| Self::for_principal(principal))
     }
 
     /// For the handlers that need no [`Call`].
-    pub(super) fn of_request<T>(request: &Request<T>) -> Self {
-        match Caller::of(request) {
-            Caller::Client(principal) => Self::of_principal(&principal),
+    pub(super) fn from_request<T>(request: &Request<T>) -> Self {
+        match Caller::from_request(request) {
+            Caller::Client(principal) => Self::for_principal(&principal),
             Caller::Anonymous | Caller::Agent(_) | Caller::Node(_) => Self::default(),
         }
     }
 
-    fn of_principal(principal: &Principal) -> Self {
+    fn for_principal(principal: &Principal) -> Self {
         // A gateway that names a namespace has the role `user`.
         let is_viewer = matches!(principal.role, Role::Viewer | Role::Gateway);
         Self { namespace: principal.namespace.clone(), is_viewer }

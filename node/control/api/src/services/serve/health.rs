@@ -46,9 +46,9 @@ const LATER_SERVICES: [&str; 10] = [
 const PRIVATE_PACKAGE: &str = "sandkeeper.internal.v1";
 
 /// The interval between checks for a leader.
-const LOOK: Duration = Duration::from_millis(500);
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// The timeout for a known leader to confirm its leadership.
-const CONFIRM: Duration = Duration::from_secs(1);
+const CONFIRM_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The descriptors of the public packages, for reflection.
 ///
@@ -66,10 +66,10 @@ pub fn public_descriptors() -> FileDescriptorSet {
 pub(in crate::services) async fn report_health(api: Api, reporter: HealthReporter, stop: CancellationToken) {
     let raft = &api.parts().raft;
     let mut reported = None;
-    let looks = async {
+    let checks = async {
         loop {
             // After NOT_SERVING only a recovery matters, so the check may take as long as a read.
-            let timeout = if reported == Some(false) { WITHOUT_LEADER } else { CONFIRM };
+            let timeout = if reported == Some(false) { WITHOUT_LEADER } else { CONFIRM_TIMEOUT };
             let serves = raft.leader().is_some() && api.inner.gate.confirm(timeout).await;
             if serves {
                 api.parts().sessions.confirm_listening();
@@ -80,10 +80,10 @@ pub(in crate::services) async fn report_health(api: Api, reporter: HealthReporte
                 let status = if serves { ServingStatus::Serving } else { ServingStatus::NotServing };
                 set_all(&reporter, status).await;
             }
-            sleep(LOOK).await;
+            sleep(CHECK_INTERVAL).await;
         }
     };
-    stop.run_until_cancelled(looks).await;
+    stop.run_until_cancelled(checks).await;
     set_all(&reporter, ServingStatus::NotServing).await;
 }
 

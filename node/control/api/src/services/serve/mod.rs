@@ -12,7 +12,7 @@ use futures::future::Either;
 use health::{public_descriptors, report_health, set_all};
 use real_time::RealTimeLayer;
 use sandkeeper_control_consensus::security::Port;
-use sandkeeper_control_ingress::bounds::{Bounds, Ingress, Reserve, share_of_files};
+use sandkeeper_control_ingress::bounds::{Bounds, Incoming, Ingress, Reserve, share_of_files};
 use sandkeeper_control_ingress::pacing::Paced;
 use sandkeeper_control_leader::traces;
 use sandkeeper_proto::MAX_MESSAGE_BYTES;
@@ -129,7 +129,7 @@ pub async fn serve_with_runtime<A: AgentService>(
     let connections = match listener {
         Listener::Simulated(connections) => Either::Left(connections.map_ok(ingress.grpc_sockets())),
         Listener::Tcp(listener) => {
-            let (admitted, excess) = Reserve::API.incoming_and_excess(listener);
+            let Incoming { admitted, excess } = Reserve::API.incoming_and_excess(listener);
             Either::Right(futures::stream::select(
                 acceptor.clone().accept(admitted).map_ok(ingress.grpc_sockets()),
                 acceptor.accept(excess).map_ok(ingress.excess_sockets()),

@@ -11,7 +11,8 @@ use sandkeeper_proto::v1::activity_service_server::ActivityService;
 use sandkeeper_proto::v1::exec_output::Output;
 use sandkeeper_proto::v1::open_tunnel::Kind;
 use sandkeeper_proto::{Reason, v1};
-use sandkeeper_statemachine::{AgentId, AgentStatus, Capabilities, Sandbox, State};
+use sandkeeper_statemachine::{AgentId, AgentStatus, Sandbox, State};
+use sandkeeper_vocabulary::capabilities;
 use tokio::time::{Instant, timeout_at};
 use tonic::{Code, Request, Response, Status};
 
@@ -20,6 +21,7 @@ use super::tunnel::{RESPONSE_MARGIN, Route};
 use crate::services::Api;
 use crate::services::call::{Call, DEFAULT_DEADLINE};
 use crate::services::convert::invalid;
+use crate::services::scope::Confined;
 use crate::services::status::{Problem, rejected, unavailable};
 
 const MAX_ENTRIES: u32 = 1_000;
@@ -33,12 +35,12 @@ const AGENT_TIMEOUT: Duration = Duration::from_secs(8);
 /// Whether the agent records this sandbox's tasks, and takes the secrets that it must leave out.
 pub(super) fn is_redacted(state: &State, agent: &AgentId, sandbox: &Sandbox) -> bool {
     sandbox.spec.template.options().no_activity.is_none()
-        && [Capabilities::ACTIVITY, Capabilities::ACTIVITY_CONTROLS]
+        && [capabilities::ACTIVITY, capabilities::ACTIVITY_CONTROLS]
             .iter()
-            .all(|feature| has(state, agent, feature))
+            .all(|feature| has_feature(state, agent, feature))
 }
 
-fn has(state: &State, agent: &AgentId, feature: &str) -> bool {
+fn has_feature(state: &State, agent: &AgentId, feature: &str) -> bool {
     state.agent(agent).is_some_and(|agent| agent.spec.effective_capabilities().features.contains(feature))
 }
 
@@ -48,7 +50,7 @@ impl ActivityService for Api {
         &self,
         request: Request<v1::GetActivityRequest>,
     ) -> Result<Response<v1::GetActivityResponse>, Status> {
-        let (call, wire) = Call::confined(request, DEFAULT_DEADLINE)?;
+        let Confined { call, wire } = Call::confined(request, DEFAULT_DEADLINE)?;
         let limit = match wire.limit {
             0 => MAX_ENTRIES,
             limit @ ..=MAX_ENTRIES => limit,
@@ -57,7 +59,7 @@ impl ActivityService for Api {
         let mut trail = self.trail(wire.r#ref.as_ref(), &call).await?;
         self.check_reading(&trail, &call).await?;
         trail.agents.retain(|agent| wire.agent_id.is_empty() || wire.agent_id == agent.to_string());
-        let mut all = v1::GetActivityResponse {
+        let mut merged = v1::GetActivityResponse {
             sandbox_id: trail.id.to_string(),
             namespace: trail.namespace.to_string(),
             truncated: trail.agents.len() > MAX_AGENTS,
@@ -65,11 +67,12 @@ impl ActivityService for Api {
         };
         let sandbox = trail.state.sandbox(&trail.id);
         if sandbox.is_some_and(|sandbox| sandbox.spec.template.options().no_activity.is_some()) {
-            all.warnings
+            merged
+                .warnings
                 .push("nothing is recorded, because the sandbox has the option no_activity".to_owned());
-            return Ok(Response::new(all));
+            return Ok(Response::new(merged));
         }
-        let call = briefly(&call);
+        let call = with_agent_timeout(&call);
         let reads: Vec<_> = trail
             .agents
             .iter()
@@ -79,38 +82,40 @@ impl ActivityService for Api {
         for (agent, read) in trail.agents.iter().zip(self.unless_stopped(join_all(reads)).await?) {
             match read {
                 Ok(part) => {
-                    all.entries.extend(part.entries);
-                    all.warnings.extend(part.warnings);
-                    all.truncated |= part.truncated;
+                    merged.entries.extend(part.entries);
+                    merged.warnings.extend(part.warnings);
+                    merged.truncated |= part.truncated;
                 }
                 Err(status) => {
-                    all.warnings.push(format!("the activity on {agent} is missing: {}", status.message()))
+                    merged.warnings.push(format!("the activity on {agent} is missing: {}", status.message()))
                 }
             }
         }
-        all.entries.sort_by_key(|entry| entry.start_time);
+        // The newest entries are kept, within the limit and the size of a response.
+        merged.entries.sort_by_key(|entry| entry.start_time);
         let mut bytes = 0;
-        let newest = all.entries.iter().rev().take(limit as usize);
+        let newest = merged.entries.iter().rev().take(limit as usize);
         let kept = newest.take_while(|entry| {
             bytes += entry.encoded_len();
             bytes <= MAX_BYTES
         });
-        let dropped = all.entries.len() - kept.count();
-        all.truncated |= all.entries.drain(..dropped).count() > 0;
-        Ok(Response::new(all))
+        let dropped = merged.entries.len() - kept.count();
+        merged.entries.drain(..dropped);
+        merged.truncated |= dropped > 0;
+        Ok(Response::new(merged))
     }
 
     async fn delete_activity(
         &self,
         request: Request<v1::DeleteActivityRequest>,
     ) -> Result<Response<v1::DeleteActivityResponse>, Status> {
-        let (call, wire) = Call::confined(request, DEFAULT_DEADLINE)?;
+        let Confined { call, wire } = Call::confined(request, DEFAULT_DEADLINE)?;
         let mut trail = self.trail(wire.r#ref.as_ref(), &call).await?;
         self.check_grants(&trail, &call).await?;
         trail.agents.retain(|agent| wire.agent_id.is_empty() || wire.agent_id == agent.to_string());
         let mut failures = Vec::new();
         for agents in trail.agents.chunks(MAX_AGENTS) {
-            let call = briefly(&call);
+            let call = with_agent_timeout(&call);
             let deletes: Vec<_> =
                 agents.iter().map(|agent| Box::pin(self.delete_on(agent, &trail, &call))).collect();
             for (agent, deleted) in agents.iter().zip(self.unless_stopped(join_all(deletes)).await?) {
@@ -137,10 +142,10 @@ impl Api {
 
     async fn delete_on(&self, agent: &AgentId, trail: &Trail, call: &Call) -> Result<(), Status> {
         // Such an agent has deleted all activity at its start, or has left the cluster.
-        if !has(&trail.state, agent, Capabilities::ACTIVITY) {
+        if !has_feature(&trail.state, agent, capabilities::ACTIVITY) {
             return Ok(());
         }
-        if !has(&trail.state, agent, Capabilities::ACTIVITY_CONTROLS) {
+        if !has_feature(&trail.state, agent, capabilities::ACTIVITY_CONTROLS) {
             return Err(Status::failed_precondition("that agent needs an upgrade"));
         }
         let request = v1::ActivityRequest { delete: true, ..Default::default() };
@@ -161,7 +166,7 @@ impl Api {
         log: v1::LogsRequest,
         call: &Call,
     ) -> Result<Option<BoxStream<'static, Result<v1::StreamLogsResponse, Status>>>, Status> {
-        let call = briefly(call);
+        let call = with_agent_timeout(call);
         let request = v1::ActivityRequest { log: Some(log), ..Default::default() };
         let Ok(trail) = self.trail(wire.r#ref.as_ref(), &call).await else { return Ok(None) };
         self.check_reading(&trail, &call).await?;
@@ -220,7 +225,7 @@ impl Api {
     ) -> Result<Route, Status> {
         let found = trail.state.agent(agent);
         if found.is_some_and(|found| {
-            !found.spec.effective_capabilities().features.contains(Capabilities::ACTIVITY)
+            !found.spec.effective_capabilities().features.contains(capabilities::ACTIVITY)
         }) {
             return Err(Status::failed_precondition(
                 "that agent has activity_retention 0, or needs an upgrade",
@@ -239,7 +244,7 @@ impl Api {
     }
 }
 
-fn briefly(call: &Call) -> Call {
+fn with_agent_timeout(call: &Call) -> Call {
     Call { deadline: (call.deadline - RESPONSE_MARGIN).min(Instant::now() + AGENT_TIMEOUT), ..call.clone() }
 }
 

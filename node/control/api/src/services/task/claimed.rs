@@ -5,16 +5,19 @@
 use std::collections::BTreeMap;
 
 use sandkeeper_control_leader::secrets::Secrets;
+use sandkeeper_proto::Reason;
 use sandkeeper_proto::v1;
 use sandkeeper_proto::v1::exec_task::Task;
 use sandkeeper_statemachine::SandboxSpec;
+
+use crate::services::status::Problem;
 
 /// The task with the sandbox's variables below its own. The error says which secret cannot be decrypted.
 pub(super) fn with_variables(
     task: &v1::ExecTask,
     spec: &SandboxSpec,
     secrets: &Secrets,
-) -> Result<v1::ExecTask, String> {
+) -> Result<v1::ExecTask, Problem> {
     let mut task = task.clone();
     let command = match &mut task.task {
         _ if !spec.template.is_claimed() => return Ok(task),
@@ -29,7 +32,7 @@ pub(super) fn with_variables(
         Ok(mut opened) => envs.append(&mut opened),
         // A port stays reachable through a node that lacks the key.
         Err(_) if command.is_none() => return Ok(task),
-        Err(why) => return Err(why),
+        Err(why) => return Err(Problem::new(Reason::CanNotStart, why)),
     }
     envs.insert("SANDKEEPER_SANDBOX_NAME".to_owned(), spec.name.name.to_string());
     envs.insert("SANDKEEPER_SANDBOX_NAMESPACE".to_owned(), spec.name.namespace.to_string());

@@ -37,11 +37,11 @@ use crate::services::status::{Problem, shutting_down, unavailable};
 
 /// How long the other nodes may take to report whether they have a session with the agent.
 const SURVEY_TIMEOUT: Duration = Duration::from_secs(1);
-/// The same pings as on a client's stream: a brief network outage must not end a shell.
+/// Pings are as tolerant as on a client's stream, because a brief network outage must not end a shell.
 const KEEPALIVE: Keepalive =
     Keepalive { interval: Duration::from_secs(10), timeout: Duration::from_secs(20) };
 /// The messages buffered in each direction.
-const AHEAD: usize = 4;
+const BUFFERED_MESSAGES: usize = 4;
 
 /// How long a survey that found no session counts, and how long it is remembered.
 const SURVEY_PAUSE: Duration = Duration::from_millis(500);
@@ -52,7 +52,7 @@ const SURVEY_MEMORY: Duration = Duration::from_mins(1);
 pub(in crate::services) struct AbsentAgents(Mutex<HashMap<AgentId, Instant>>);
 
 impl AbsentAgents {
-    /// Whether the caller is to survey the nodes now.
+    /// Returns whether the caller is to survey the nodes now. If so, it holds back other callers for a pause.
     fn take_turn(&self, agent: &AgentId) -> bool {
         match self.0.lock().get_mut(agent) {
             Some(surveyed) if surveyed.elapsed() < SURVEY_PAUSE => return false,
@@ -65,7 +65,9 @@ impl AbsentAgents {
     fn record(&self, agent: &AgentId, is_absent: bool) {
         let mut absent = self.0.lock();
         absent.retain(|other, surveyed| other != agent && surveyed.elapsed() < SURVEY_MEMORY);
-        absent.extend(is_absent.then(|| (agent.clone(), Instant::now())));
+        if is_absent {
+            absent.insert(agent.clone(), Instant::now());
+        }
     }
 }
 
@@ -89,7 +91,8 @@ impl Api {
         claim: &Claim,
         deadline: Instant,
     ) -> Result<Option<Detour>, Status> {
-        if !self.inner.absent_agents.take_turn(agent) {
+        let may_survey = self.inner.absent_agents.take_turn(agent);
+        if !may_survey {
             return Ok(None);
         }
         let permit =
@@ -99,8 +102,8 @@ impl Api {
         let mut survey: FuturesUnordered<_> =
             others.iter().map(|(_, member)| if_connected(&dialer, &member.api_address, agent)).collect();
         let until = deadline.min(Instant::now() + SURVEY_TIMEOUT);
-        while let Ok(Some(answer)) = timeout_at(until, survey.next()).await {
-            if let Some(channel) = answer {
+        while let Ok(Some(response)) = timeout_at(until, survey.next()).await {
+            if let Some(channel) = response {
                 self.inner.absent_agents.record(agent, false);
                 return Ok(Some(Detour { channel, deadline, for_operator: claim.is_operator(), permit }));
             }
@@ -175,7 +178,7 @@ impl Detour {
         tasks: &TaskTracker,
         broken: fn(&str) -> Status,
     ) -> Result<Tunnel, Status> {
-        let (down, inputs) = mpsc::channel(AHEAD);
+        let (down, inputs) = mpsc::channel(BUFFERED_MESSAGES);
         let messages = stream::iter([Message::Start(start)]).chain(
             ReceiverStream::new(inputs)
                 .map(|down: v1::TunnelDown| Message::Input(down.input.unwrap_or_default())),
@@ -195,7 +198,7 @@ impl Detour {
         first: v1::RunTaskRequest,
         tasks: &TaskTracker,
     ) -> Result<Tunnel, Status> {
-        let (down, frames) = mpsc::channel(AHEAD);
+        let (down, frames) = mpsc::channel(BUFFERED_MESSAGES);
         let frames =
             ReceiverStream::new(frames).map(|down: v1::TunnelDown| down.frame.unwrap_or_default().into());
         let request = self.request(stream::iter([first]).chain(frames));
@@ -214,7 +217,7 @@ impl Detour {
         down: mpsc::Sender<v1::TunnelDown>,
         tasks: &TaskTracker,
     ) -> Tunnel {
-        let (outputs, up) = mpsc::channel(AHEAD);
+        let (outputs, up) = mpsc::channel(BUFFERED_MESSAGES);
         let tunnel = Tunnel::new(up, down);
         tasks.spawn(tunnel.end.clone().run_until_cancelled_owned(async move {
             let _permit = self.permit;

@@ -30,7 +30,7 @@ impl FileService for Api {
         &self,
         request: Request<v1::ReadFileRequest>,
     ) -> Result<Response<Self::ReadFileStream>, Status> {
-        let call = Call::of(&request, DEFAULT_DEADLINE)?;
+        let call = Call::from_request(&request, DEFAULT_DEADLINE)?;
         let v1::ReadFileRequest { file, offset, length } = request.into_inner();
         let operation = Operation::Read(v1::ReadOperation { offset, length });
         self.stream_file_task(&call, file, operation, |output| match output {
@@ -47,7 +47,7 @@ impl FileService for Api {
         &self,
         request: Request<Streaming<v1::WriteFileRequest>>,
     ) -> Result<Response<v1::WriteFileResponse>, Status> {
-        let call = Call::of(&request, DEFAULT_DEADLINE)?;
+        let call = Call::from_request(&request, DEFAULT_DEADLINE)?;
         let mut inbound = request.into_inner();
         let first = self.first_message(&mut inbound).await?;
         let Some(Message::Open(open)) = first.and_then(|first| first.message) else {
@@ -85,7 +85,7 @@ impl FileService for Api {
         &self,
         request: Request<v1::StatFileRequest>,
     ) -> Result<Response<v1::StatFileResponse>, Status> {
-        let call = Call::of(&request, DEFAULT_DEADLINE)?;
+        let call = Call::from_request(&request, DEFAULT_DEADLINE)?;
         let v1::StatFileRequest { file, follow_links } = request.into_inner();
         let result =
             self.run_file_task(&call, file, Operation::Stat(v1::StatOperation { follow_links })).await?;
@@ -98,7 +98,7 @@ impl FileService for Api {
         &self,
         request: Request<v1::ListFilesRequest>,
     ) -> Result<Response<Self::ListFilesStream>, Status> {
-        let call = Call::of(&request, DEFAULT_DEADLINE)?;
+        let call = Call::from_request(&request, DEFAULT_DEADLINE)?;
         let v1::ListFilesRequest { file, depth } = request.into_inner();
         self.stream_file_task(&call, file, Operation::List(v1::ListOperation { depth }), |output| {
             let Output::Result(v1::TaskResult { files, truncated, .. }) = output else { return None };
@@ -111,7 +111,7 @@ impl FileService for Api {
         &self,
         request: Request<v1::MoveFileRequest>,
     ) -> Result<Response<v1::MoveFileResponse>, Status> {
-        let call = Call::of(&request, DEFAULT_LONG_DEADLINE)?;
+        let call = Call::from_request(&request, DEFAULT_LONG_DEADLINE)?;
         let v1::MoveFileRequest { file, destination, parents } = request.into_inner();
         let result = self
             .run_file_task(&call, file, Operation::Move(v1::MoveOperation { destination, parents }))
@@ -123,7 +123,7 @@ impl FileService for Api {
         &self,
         request: Request<v1::RemoveFileRequest>,
     ) -> Result<Response<v1::RemoveFileResponse>, Status> {
-        let call = Call::of(&request, DEFAULT_LONG_DEADLINE)?;
+        let call = Call::from_request(&request, DEFAULT_LONG_DEADLINE)?;
         let v1::RemoveFileRequest { file, recursive } = request.into_inner();
         self.run_file_task(&call, file, Operation::Remove(v1::RemoveOperation { recursive })).await?;
         Ok(Response::new(v1::RemoveFileResponse {}))
@@ -133,7 +133,7 @@ impl FileService for Api {
         &self,
         request: Request<v1::MakeDirectoryRequest>,
     ) -> Result<Response<v1::MakeDirectoryResponse>, Status> {
-        let call = Call::of(&request, DEFAULT_DEADLINE)?;
+        let call = Call::from_request(&request, DEFAULT_DEADLINE)?;
         let v1::MakeDirectoryRequest { file, mode, parents } = request.into_inner();
         let operation = Operation::MakeDirectory(v1::MakeDirectoryOperation { mode, parents });
         let result = self.run_file_task(&call, file, operation).await?;
@@ -146,7 +146,7 @@ impl FileService for Api {
         &self,
         request: Request<v1::WatchFilesRequest>,
     ) -> Result<Response<Self::WatchFilesStream>, Status> {
-        let call = Call::of(&request, DEFAULT_DEADLINE)?;
+        let call = Call::from_request(&request, DEFAULT_DEADLINE)?;
         let v1::WatchFilesRequest { file, recursive, describe } = request.into_inner();
         let operation = Operation::Watch(v1::WatchOperation { recursive, describe });
         self.stream_file_task(&call, file, operation, |output| {
@@ -160,7 +160,7 @@ impl FileService for Api {
         &self,
         request: Request<v1::CreateWatcherRequest>,
     ) -> Result<Response<v1::CreateWatcherResponse>, Status> {
-        let call = Call::of(&request, DEFAULT_DEADLINE)?;
+        let call = Call::from_request(&request, DEFAULT_DEADLINE)?;
         let v1::CreateWatcherRequest { file, recursive, describe } = request.into_inner();
         let operation = Operation::CreateWatcher(v1::WatchOperation { recursive, describe });
         let mut result = self.run_file_task(&call, file, operation).await?;
@@ -174,7 +174,7 @@ impl FileService for Api {
         &self,
         request: Request<v1::PollWatcherRequest>,
     ) -> Result<Response<v1::PollWatcherResponse>, Status> {
-        let call = Call::of(&request, DEFAULT_DEADLINE)?;
+        let call = Call::from_request(&request, DEFAULT_DEADLINE)?;
         let v1::PollWatcherRequest { sandbox, watcher_id } = request.into_inner();
         let operation = Operation::PollWatcher(v1::WatcherRef { watcher_id });
         let mut result = self.run_file_task(&call, Some(any_file(sandbox)), operation).await?;
@@ -185,7 +185,7 @@ impl FileService for Api {
         &self,
         request: Request<v1::RemoveWatcherRequest>,
     ) -> Result<Response<v1::RemoveWatcherResponse>, Status> {
-        let call = Call::of(&request, DEFAULT_DEADLINE)?;
+        let call = Call::from_request(&request, DEFAULT_DEADLINE)?;
         let v1::RemoveWatcherRequest { sandbox, watcher_id } = request.into_inner();
         let operation = Operation::RemoveWatcher(v1::WatcherRef { watcher_id });
         self.run_file_task(&call, Some(any_file(sandbox)), operation).await?;

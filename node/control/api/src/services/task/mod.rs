@@ -36,6 +36,7 @@ use tonic::{Status, Streaming};
 use tunnel::Route;
 
 pub(super) use self::running::{RunningTask, TaskInput, TaskOutputs, broken};
+use self::wake::Located;
 use super::Api;
 use super::call::{Call, DEFAULT_DEADLINE};
 use super::catalog::commit::is_committing;
@@ -47,13 +48,19 @@ use super::status::{Problem, rejected};
 use crate::access::audit;
 
 /// How long a caller may take to send the first message of a stream.
-const FIRST_MESSAGE: Duration = Duration::from_secs(10);
+const FIRST_MESSAGE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long an agent may take to start the task once it has dialled. The agent's own limit is shorter.
-const START: Duration = Duration::from_secs(20);
+const START_TIMEOUT: Duration = Duration::from_secs(20);
 /// How often a task is sent again because its sandbox fell asleep.
 const WAKE_REPEATS: u32 = 2;
 
 const SHUTTING_DOWN: &str = "this node is shutting down, which stops the command";
+
+/// The tunnel of a task, and the first message in it.
+struct Attached {
+    first: Relayed,
+    tunnel: Tunnel,
+}
 
 /// A task that its agent has accepted.
 struct Opened {
@@ -65,7 +72,7 @@ struct Opened {
 impl Api {
     /// Reads the first message of a request stream. `None`: the stream is empty.
     pub(super) async fn first_message<T>(&self, inbound: &mut Streaming<T>) -> Result<Option<T>, Status> {
-        let first = self.unless_stopped(timeout(FIRST_MESSAGE, inbound.message())).await?;
+        let first = self.unless_stopped(timeout(FIRST_MESSAGE_TIMEOUT, inbound.message())).await?;
         first.map_err(|_| Status::deadline_exceeded("timed out waiting for the first message"))?
     }
 
@@ -124,13 +131,13 @@ impl Api {
         let attempt = move || async move {
             let mut repeats = if call.forwarded || !enters { 0 } else { WAKE_REPEATS };
             loop {
-                let (state, sandbox) = if reads_layer && is_commit {
+                let Located { state, sandbox } = if reads_layer && is_commit {
                     // A PENDING sandbox may be waiting for this copy.
                     let state = self.read(None, call.deadline).await?.state;
                     let sandbox = call.scope().find(&state, wanted).map_err(rejected)?.clone();
-                    (state, sandbox)
+                    Located { state, sandbox }
                 } else {
-                    Box::pin(self.started(wanted, call, enters)).await?
+                    Box::pin(self.find_and_wake(wanted, call, enters)).await?
                 };
                 let agent = match (sandbox.status.phase, &sandbox.status.agent) {
                     (Phase::Failed, Some(agent)) if reads_egress_log => agent,
@@ -156,7 +163,7 @@ impl Api {
                 }
                 match Box::pin(self.send_task(call, &state, agent, &sandbox, task.clone(), owner)).await {
                     Err(status) if repeats > 0 && self.was_asleep(&sandbox, &status) => repeats -= 1,
-                    sent => return sent.map(|(first, tunnel)| Opened { first, tunnel, sandbox }),
+                    sent => return sent.map(|Attached { first, tunnel }| Opened { first, tunnel, sandbox }),
                 }
             }
         };
@@ -195,15 +202,14 @@ impl Api {
         sandbox: &Sandbox,
         task: v1::ExecTask,
         owner: Option<&str>,
-    ) -> Result<(Relayed, Tunnel), Status> {
+    ) -> Result<Attached, Status> {
         // The start has its own deadline once the sandbox runs.
         let call = Call { deadline: Instant::now() + DEFAULT_DEADLINE, ..call.clone() };
         let sandbox_id = sandbox.id.to_string();
         let target = (&sandbox.id, &sandbox.spec.name.namespace);
         // After a detour, the other node adds the variables.
-        let direct =
-            claimed::with_variables(&session::marked(task.clone()), &sandbox.spec, &self.parts().secrets);
-        let mut direct = direct.map_err(|why| Problem::new(Reason::CanNotStart, why).status())?;
+        let mut direct =
+            claimed::with_variables(&session::marked(task.clone()), &sandbox.spec, &self.parts().secrets)?;
         if direct.task.as_ref().is_some_and(enters) && activity::is_redacted(state, agent, sandbox) {
             let redactor = self.parts().secrets.redactor(state, &sandbox.spec);
             direct.secrets = redactor.values().cloned().collect();
@@ -233,7 +239,7 @@ impl Api {
             }
         };
         match self.unless_stopped(self.within_start(tunnel.up.recv(), Some(sandbox))).await {
-            Ok(Ok(Some(Ok(first)))) => Ok((first, tunnel)),
+            Ok(Ok(Some(Ok(first)))) => Ok(Attached { first, tunnel }),
             Ok(Ok(Some(Err(failure)))) => Err(failed(session::explained(failure), Reason::ExecBroken)),
             Ok(Ok(None)) => Err(broken("the agent closed the tunnel")),
             Ok(Err(_)) => Err(broken("the agent did not start the command in time")),
@@ -252,7 +258,7 @@ impl Api {
         let is_copied =
             || sandbox.is_some_and(|sandbox| replica.look(|view| is_committing(&view.state, sandbox)));
         loop {
-            match timeout(START, &mut first).await {
+            match timeout(START_TIMEOUT, &mut first).await {
                 Err(_) if is_copied() => {}
                 result => return result,
             }
@@ -260,7 +266,7 @@ impl Api {
     }
 }
 
-/// The agent serves the other tasks itself.
+/// Whether a task runs inside the sandbox. The agent serves the others itself.
 fn enters(task: &Task) -> bool {
     !matches!(
         task,
@@ -281,14 +287,17 @@ fn agent_of_layer<'a>(state: &State, sandbox: &'a Sandbox) -> Option<&'a AgentId
 
 /// The agent of a running sandbox. A task that does not enter the sandbox also works while it is suspended.
 fn agent_of_running(sandbox: &Sandbox, enters: bool) -> Result<&AgentId, Status> {
-    let is = sandbox.status.phase;
-    if let (Phase::Running, Some(agent)) = (is, &sandbox.status.agent)
+    let phase = sandbox.status.phase;
+    if phase == Phase::Running
+        && let Some(agent) = &sandbox.status.agent
         && !(enters && sandbox.status.is_suspended())
     {
         return Ok(agent);
     }
     let name = sandbox.status.phase_name();
-    if let (Phase::Lost, Some(agent)) = (is, sandbox.holder()) {
+    if phase == Phase::Lost
+        && let Some(agent) = sandbox.holder()
+    {
         let text = format!(
             "sandbox {} is unreachable, because agent {agent} is lost; it may still be running",
             sandbox.spec.name
@@ -296,7 +305,7 @@ fn agent_of_running(sandbox: &Sandbox, enters: bool) -> Result<&AgentId, Status>
         let problem = Problem::new(Reason::AgentLost, text);
         return Err(problem.with("agent_id", agent).with("phase", &name).status());
     }
-    let advice = match is {
+    let advice = match phase {
         _ if sandbox.status.is_saved() => "resume it first (`sandkeeper resume`)",
         Phase::Running => "resume it first (`sandkeeper resume`)",
         Phase::Pending | Phase::Allocated => "wait until it runs (`sandkeeper wait`)",

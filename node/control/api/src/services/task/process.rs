@@ -23,7 +23,7 @@ impl ProcessService for Api {
         &self,
         request: Request<v1::StartProcessRequest>,
     ) -> Result<Response<v1::StartProcessResponse>, Status> {
-        let call = Call::of(&request, DEFAULT_DEADLINE)?;
+        let call = Call::from_request(&request, DEFAULT_DEADLINE)?;
         let v1::StartProcessRequest { r#ref, start } = request.into_inner();
         let start = v1::StartTask { detach: true, ..start.unwrap_or_default() };
         checked(|fields| check_start(fields, "start.", &start)).map_err(rejected)?;
@@ -36,7 +36,7 @@ impl ProcessService for Api {
         &self,
         request: Request<v1::ListProcessesRequest>,
     ) -> Result<Response<v1::ListProcessesResponse>, Status> {
-        let call = Call::of(&request, DEFAULT_DEADLINE)?;
+        let call = Call::from_request(&request, DEFAULT_DEADLINE)?;
         let task = Task::ListProcesses(v1::ListProcessesTask {});
         let processes = self.run_task(&call, request.into_inner().r#ref, task).await?.processes;
         Ok(Response::new(v1::ListProcessesResponse { processes }))
@@ -48,7 +48,7 @@ impl ProcessService for Api {
         &self,
         request: Request<Streaming<v1::AttachProcessRequest>>,
     ) -> Result<Response<Self::AttachProcessStream>, Status> {
-        let call = Call::of(&request, DEFAULT_DEADLINE)?;
+        let call = Call::from_request(&request, DEFAULT_DEADLINE)?;
         let mut inbound = request.into_inner();
         let first = self.first_message(&mut inbound).await?;
         let Some(Message::Open(open)) = first.and_then(|first| first.message) else {
@@ -70,7 +70,7 @@ impl ProcessService for Api {
         &self,
         request: Request<v1::SignalProcessRequest>,
     ) -> Result<Response<v1::SignalProcessResponse>, Status> {
-        let call = Call::of(&request, DEFAULT_DEADLINE)?;
+        let call = Call::from_request(&request, DEFAULT_DEADLINE)?;
         let v1::SignalProcessRequest { r#ref, signal } = request.into_inner();
         let signal = signal.unwrap_or_default();
         checked(|fields| check_signal(fields, "signal.", &signal)).map_err(rejected)?;

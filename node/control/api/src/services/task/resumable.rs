@@ -25,7 +25,7 @@ use tonic_types::{ErrorDetails, StatusExt};
 use super::failure::failed;
 use super::running::broken;
 use super::tunnel::Route;
-use super::{Opened, check_entry, session};
+use super::{Attached, Opened, check_entry, session};
 use crate::access::audit::{self, Deferred};
 use crate::services::Api;
 use crate::services::call::{Call, DEFAULT_DEADLINE};
@@ -50,7 +50,7 @@ impl TaskService for Api {
         &self,
         request: Request<Streaming<v1::RunTaskRequest>>,
     ) -> Result<Response<Responses>, Status> {
-        let call = Call::of(&request, DEFAULT_DEADLINE)?;
+        let call = Call::from_request(&request, DEFAULT_DEADLINE)?;
         let remote = request.extensions().get::<ConnectionInfo>().and_then(|connection| connection.remote);
         let mut inbound = request.into_inner();
         let v1::RunTaskRequest { message, mut owner } =
@@ -70,8 +70,9 @@ impl TaskService for Api {
             }
             _ => Err(rejected(invalid("message", "must be open or resume in the first request"))),
         };
+        // The caller repeats the task with `ExecSandbox`, which writes its own line of the audit log.
         if opened.as_ref().is_err_and(|status| status.code() == Code::Unimplemented) {
-            Deferred::current().discard();
+            Deferred::take_current().discard();
         }
         let Opened { first: Relayed::Frame(mut first, _), tunnel, sandbox } = opened? else {
             return Err(broken("the agent sent output before it attached the task"));
@@ -79,7 +80,7 @@ impl TaskService for Api {
         if let Some(attached) = &mut first.attached {
             attached.caller_port = remote.map_or(0, |address| address.port().into());
         }
-        let audit = opens.then(Deferred::current).unwrap_or_default();
+        let audit = opens.then(Deferred::take_current).unwrap_or_default();
         self.forward_frames(inbound, &tunnel, call.forwarded);
         // The node that the caller has reached wakes the sandbox, and reports its end.
         if call.forwarded {
@@ -125,7 +126,7 @@ impl Api {
                 "the sandbox",
             )
             .await?;
-        let (first, tunnel) = self.attach(route, request, None).await?;
+        let Attached { first, tunnel } = self.attach(route, request, None).await?;
         // A restarted agent does not count a waiting task as use.
         if !call.forwarded && sandbox.status.is_suspended() && sandbox.status.idle_timed_out() {
             Box::pin(self.wake(&sandbox, &call.actor, call.deadline)).await?;
@@ -139,7 +140,7 @@ impl Api {
         route: Route,
         request: v1::RunTaskRequest,
         starts_in: Option<&Sandbox>,
-    ) -> Result<(Relayed, Tunnel), Status> {
+    ) -> Result<Attached, Status> {
         let resumes = matches!(request.message, Some(Message::Resume(_)));
         let mut tunnel = match route {
             Route::Direct(tunnel) => tunnel,
@@ -148,7 +149,7 @@ impl Api {
             }
         };
         let failure = match self.unless_stopped(self.within_start(tunnel.up.recv(), starts_in)).await? {
-            Ok(Some(Ok(first))) => return Ok((first, tunnel)),
+            Ok(Some(Ok(first))) => return Ok(Attached { first, tunnel }),
             Ok(Some(Err(failure))) => failure,
             Ok(None) | Err(_) => return Err(unavailable("the agent did not attach the task")),
         };
@@ -218,6 +219,7 @@ impl Api {
             (Some(sandbox), Some(task)) if task.is_reverse => self.until_reverse_denied(sandbox),
             _ => Box::pin(std::future::pending()),
         };
+        // A connection ends with a pause. It has no exit that could report the end of the sandbox.
         let of_connection =
             sandbox.take_if(|_| first.attached.as_ref().is_some_and(|task| task.is_connection));
         let mut paused = match of_connection {

@@ -128,6 +128,14 @@ impl RunningTask {
     }
 }
 
+/// Why the input of a task has ended early.
+enum FeedError {
+    /// The request stream broke, or could not be decoded.
+    Disconnected,
+    /// The caller gets this status.
+    Rejected(Status),
+}
+
 impl TaskInput {
     /// See [`crate::services::Api::feed`].
     pub(super) async fn feed<T>(
@@ -137,19 +145,21 @@ impl TaskInput {
     ) {
         let relay = async {
             loop {
-                let message = inbound.message().await.map_err(|status| oversized::exceeded_limit(&status))?;
+                let message = inbound.message().await.map_err(|status| {
+                    oversized::exceeded_limit(&status).map_or(FeedError::Disconnected, FeedError::Rejected)
+                })?;
                 let is_last = message.is_none();
-                let is_open = match convert(message).map_err(Some)? {
+                let is_open = match convert(message).map_err(FeedError::Rejected)? {
                     Some(input) => self.send(input).await,
                     None => true,
                 };
                 if is_last || !is_open {
-                    return Ok::<(), Option<Status>>(());
+                    return Ok::<(), FeedError>(());
                 }
             }
         };
-        if let Some(Err(rejection)) = self.end.run_until_cancelled(relay).await {
-            if let Some(status) = rejection {
+        if let Some(Err(error)) = self.end.run_until_cancelled(relay).await {
+            if let FeedError::Rejected(status) = error {
                 self.rejection.get_or_init(|| status);
             }
             self.end.cancel();

@@ -61,9 +61,9 @@ impl Api {
             || replica
                 .look(|view| view.state.sandbox(&sandbox.id).is_some_and(|found| is_due(found, &view.state)));
         let deadline = Instant::now() + if is_likely { REPORT_TIMEOUT } else { Duration::ZERO };
-        let look = |view: &View| end_of(sandbox, &view.state);
+        let check = |view: &View| end_of(sandbox, &view.state);
         let ended =
-            self.unless_stopped(self.parts().waiters.until(&sandbox.id, replica, deadline, look)).await;
+            self.unless_stopped(self.parts().waiters.until(&sandbox.id, replica, deadline, check)).await;
         ended.ok()?.map(|(_, end)| end)
     }
 }

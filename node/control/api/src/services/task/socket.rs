@@ -20,6 +20,7 @@ const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The first cluster version in which every node closes a resumed task that the rules forbid.
 const SOCKETS_SINCE: u32 = 18;
 
+/// Fails if the cluster, the egress rules or the network of the sandbox forbid the task.
 pub(super) fn check(task: &v1::SocketTask, state: &State, sandbox: &Sandbox) -> Result<(), Status> {
     if state.cluster_version() < SOCKETS_SINCE {
         let text =
@@ -27,17 +28,31 @@ pub(super) fn check(task: &v1::SocketTask, state: &State, sandbox: &Sandbox) -> 
         return Err(Problem::new(Reason::NotSupported, text).status());
     }
     if task.is_reverse() && !state.allows_reverse_forwarding(sandbox) {
-        return Err(denied(sandbox));
+        return Err(reverse_denied(sandbox));
     }
-    let (
-        Some(Operation::ListenPort(port) | Operation::ConnectHost(v1::HostPort { port, .. })),
-        Some(NetworkMode::Host),
-    ) = (&task.operation, sandbox.network_mode())
-    else {
-        return Ok(());
-    };
-    // The other ports belong to the machine.
-    if sandbox.spec.template.ports.iter().any(|own| i32::from(*own) == *port) {
+    if sandbox.network_mode() == Some(NetworkMode::Host)
+        && let Some(port) = tcp_port(task)
+    {
+        return check_own_port(sandbox, port);
+    }
+    Ok(())
+}
+
+/// The TCP port that a task listens on or connects to, if it names one.
+fn tcp_port(task: &v1::SocketTask) -> Option<i32> {
+    match task.operation.as_ref()? {
+        Operation::ListenPort(port) => Some(*port),
+        Operation::ConnectHost(target) => Some(target.port),
+        Operation::ConnectPath(_)
+        | Operation::ListenPath(_)
+        | Operation::ListenTemporary(_)
+        | Operation::Accept(_) => None,
+    }
+}
+
+/// On the host's network, a sandbox may use only the ports that it was created with. The others belong to the machine.
+fn check_own_port(sandbox: &Sandbox, port: i32) -> Result<(), Status> {
+    if sandbox.spec.template.ports.iter().any(|own| i32::from(*own) == port) {
         return Ok(());
     }
     let text = format!(
@@ -48,7 +63,7 @@ pub(super) fn check(task: &v1::SocketTask, state: &State, sandbox: &Sandbox) -> 
     Err(Problem::new(Reason::DeniedInSandbox, text).status())
 }
 
-fn denied(sandbox: &Sandbox) -> Status {
+fn reverse_denied(sandbox: &Sandbox) -> Status {
     let text = format!(
         "remote and agent forwarding would bypass the egress rules of this sandbox; an operator can permit them in the \
          egress policy of namespace {}, with --allow-reverse-forwarding",
@@ -63,12 +78,16 @@ impl Api {
         let api = self.clone();
         let id = sandbox.id.clone();
         Box::pin(async move {
-            let look = |view: &View| {
-                view.state.sandbox(&id).filter(|now| !view.state.allows_reverse_forwarding(now)).map(denied)
+            let find_denial = |view: &View| {
+                view.state
+                    .sandbox(&id)
+                    .filter(|now| !view.state.allows_reverse_forwarding(now))
+                    .map(reverse_denied)
             };
             loop {
                 let deadline = Instant::now() + RECHECK_INTERVAL;
-                let found = api.parts().waiters.until(&id, api.parts().raft.replica(), deadline, look).await;
+                let found =
+                    api.parts().waiters.until(&id, api.parts().raft.replica(), deadline, find_denial).await;
                 if let Some((_, status)) = found {
                     return status;
                 }

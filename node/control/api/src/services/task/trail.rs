@@ -12,7 +12,7 @@ use crate::services::convert::sandbox::target::only_sandbox_ref;
 use crate::services::status::{history, rejected};
 
 /// How many of a sandbox's last allocations are searched.
-const ALLOCATIONS: usize = 256;
+const MAX_ALLOCATIONS: usize = 256;
 
 /// Where a sandbox has run.
 pub(super) struct Trail {
@@ -82,15 +82,20 @@ impl Api {
         };
         let mut agents = Vec::from_iter(current);
         let mut had_host_network = false;
+        // A sandbox in its first generation has had no other agent.
         if agents.is_empty() || generation > 1 {
             let filter = Filter {
                 sandbox: Some(id.clone()),
                 types: vec![EventType::SandboxAllocated],
                 ..Filter::default()
             };
-            for event in self.last_events(&state, filter, ALLOCATIONS, call).await?.iter().rev() {
+            for event in self.last_events(&state, filter, MAX_ALLOCATIONS, call).await?.iter().rev() {
                 had_host_network |= event.network() == v1::NetworkMode::Host;
-                agents.extend(event.agent_id.parse().ok().filter(|agent| !agents.contains(agent)));
+                if let Ok(agent) = event.agent_id.parse()
+                    && !agents.contains(&agent)
+                {
+                    agents.push(agent);
+                }
             }
         }
         Ok(Trail { state, id, namespace, agents, had_host_network })

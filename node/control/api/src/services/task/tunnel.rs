@@ -20,6 +20,7 @@ use crate::services::Api;
 use crate::services::call::{Call, DEFAULT_DEADLINE};
 use crate::services::status::{Problem, shutting_down, unavailable};
 
+/// A wait ends this long before the deadline of its call, so that the response still reaches the caller.
 pub(super) const RESPONSE_MARGIN: Duration = Duration::from_millis(500);
 /// The pauses between attempts to reach an agent that is away.
 const FIRST_PAUSE: Duration = Duration::from_millis(50);
@@ -117,20 +118,20 @@ impl Api {
 }
 
 /// The keepalive interval. Proxies close idle streams, some after a minute, which would stop a quiet command.
-const SILENCE: Duration = Duration::from_secs(20);
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(20);
 
-/// Converts a tunnel's output to responses until it ends, the caller disconnects, or the node stops. `nothing` builds
-/// the keepalive message. `answer` returns `None` for output that the caller does not get.
+/// Converts a tunnel's output to responses until it ends, the caller disconnects, or the node stops. `keepalive` builds
+/// the keepalive message. `convert` returns `None` for output that the caller does not get.
 pub(in crate::services) fn relay<T: Send + 'static>(
     tunnel: Tunnel,
     stop: CancellationToken,
     broken: Reason,
-    nothing: impl Fn() -> T + Clone + Send + 'static,
-    answer: impl Fn(Relayed) -> Option<T> + Clone + Send + 'static,
+    keepalive: impl Fn() -> T + Clone + Send + 'static,
+    convert: impl Fn(Relayed) -> Option<T> + Clone + Send + 'static,
 ) -> BoxStream<'static, Result<T, Status>> {
     let next = move |state: Option<(Tunnel, CancellationToken)>| {
-        let nothing = nothing.clone();
-        let answer = answer.clone();
+        let keepalive = keepalive.clone();
+        let convert = convert.clone();
         async move {
             let (mut tunnel, stop) = state?;
             loop {
@@ -143,12 +144,12 @@ pub(in crate::services) fn relay<T: Send + 'static>(
                         return Some((Err(Problem::new(broken, text).status()), None));
                     }
                     received = tunnel.up.recv() => received,
-                    () = sleep(SILENCE) => return Some((Ok(nothing()), Some((tunnel, stop)))),
+                    () = sleep(KEEPALIVE_INTERVAL) => return Some((Ok(keepalive()), Some((tunnel, stop)))),
                 };
                 match received? {
                     Ok(output) => {
-                        if let Some(answer) = answer(output) {
-                            return Some((Ok(answer), Some((tunnel, stop))));
+                        if let Some(response) = convert(output) {
+                            return Some((Ok(response), Some((tunnel, stop))));
                         }
                     }
                     Err(failure) => return Some((Err(failed(failure, broken)), None)),
@@ -182,35 +183,35 @@ pub(in crate::services) mod tests {
     #[tokio::test]
     async fn output_is_relayed_and_a_failure_ends_the_stream() {
         let (tunnel, sender, down) = tunnel();
-        let mut answers = relay(tunnel, CancellationToken::new(), Reason::LogsFailed, Vec::new, bytes);
+        let mut responses = relay(tunnel, CancellationToken::new(), Reason::LogsFailed, Vec::new, bytes);
         sender.send(Ok(Relayed::Output(Output::StdinTaken(3)))).await.unwrap();
         sender.send(Ok(Relayed::Output(Output::Stdout("hello".into())))).await.unwrap();
-        assert_eq!(answers.next().await.unwrap().unwrap(), b"hello");
+        assert_eq!(responses.next().await.unwrap().unwrap(), b"hello");
         let failure = v1::TunnelFailure { reason: "the file is gone".into(), ..Default::default() };
         sender.send(Err(failure)).await.unwrap();
-        let error = answers.next().await.unwrap().unwrap_err();
+        let error = responses.next().await.unwrap().unwrap_err();
         assert_eq!((error.code(), error.message()), (Code::Aborted, "the file is gone"));
-        assert!(answers.next().await.is_none());
+        assert!(responses.next().await.is_none());
         assert!(sender.is_closed() && down.is_closed(), "the tunnel ends with the stream");
     }
 
     #[tokio::test(start_paused = true)]
     async fn an_idle_stream_sends_keepalives() {
         let (tunnel, sender, _down) = tunnel();
-        let mut answers = relay(tunnel, CancellationToken::new(), Reason::LogsFailed, Vec::new, bytes);
+        let mut responses = relay(tunnel, CancellationToken::new(), Reason::LogsFailed, Vec::new, bytes);
         for _ in 0..3 {
-            assert_eq!(answers.next().await.unwrap().unwrap(), b"");
+            assert_eq!(responses.next().await.unwrap().unwrap(), b"");
         }
         sender.send(Ok(Relayed::Output(Output::Stdout("at last".into())))).await.unwrap();
-        assert_eq!(answers.next().await.unwrap().unwrap(), b"at last");
+        assert_eq!(responses.next().await.unwrap().unwrap(), b"at last");
     }
 
     #[tokio::test]
     async fn a_stopping_node_reports_it() {
         let (tunnel, _sender, _down) = tunnel();
         let stop = CancellationToken::new();
-        let mut answers = relay(tunnel, stop.clone(), Reason::LogsFailed, Vec::new, bytes);
+        let mut responses = relay(tunnel, stop.clone(), Reason::LogsFailed, Vec::new, bytes);
         stop.cancel();
-        assert_eq!(answers.next().await.unwrap().unwrap_err().code(), Code::Unavailable);
+        assert_eq!(responses.next().await.unwrap().unwrap_err().code(), Code::Unavailable);
     }
 }

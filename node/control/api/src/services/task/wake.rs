@@ -28,15 +28,21 @@ const PAUSE_WAIT: Duration = Duration::from_hours(1);
 /// How long a wake stays queued after its caller may have gone. A caller that is still there queues again.
 const MAX_QUEUE_TIME: Duration = Duration::from_mins(5);
 
+/// A sandbox, and the state in which it was found.
+pub(super) struct Located {
+    pub state: State,
+    pub sandbox: Sandbox,
+}
+
 impl Api {
     /// Finds a sandbox. If it is about to run, this waits for that until the deadline. A task that `enters` the sandbox
     /// wakes it.
-    pub(super) async fn started(
+    pub(super) async fn find_and_wake(
         &self,
         wanted: &SandboxRef,
         call: &Call,
         enters: bool,
-    ) -> Result<(State, Sandbox), Status> {
+    ) -> Result<Located, Status> {
         let mut state = self.read(None, call.deadline).await?.state;
         let mut sandbox = call.scope().find(&state, wanted).map_err(rejected)?.clone();
         let mut shortage = None;
@@ -44,7 +50,7 @@ impl Api {
             let wakes = enters && !call.forwarded && sandbox.wakes_on_use();
             let is_resuming = enters && sandbox.status.suspension == Some(Suspension::Resuming);
             if !(wakes || is_resuming || matches!(sandbox.status.phase, Phase::Pending | Phase::Allocated)) {
-                return Ok((state, sandbox));
+                return Ok(Located { state, sandbox });
             }
             if let Some(principal) = call.actor.principal().filter(|_| wakes) {
                 state.may_enter(principal, &sandbox).map_err(rejected)?;
@@ -55,13 +61,13 @@ impl Api {
                 shortage = self.wake(&sandbox, &call.actor, call.deadline).await?;
             }
             let changed =
-                self.unless_cut_off(self.changed(&sandbox, call.deadline - RESPONSE_MARGIN)).await?;
+                self.unless_cut_off(self.wait_for_change(&sandbox, call.deadline - RESPONSE_MARGIN)).await?;
             state = self.parts().raft.replica().state();
             let gone = || rejected(Rejection::SandboxNotFound(sandbox.spec.name.to_string()));
             sandbox = state.sandbox(&sandbox.id).ok_or_else(gone)?.clone();
             if !changed {
                 let shortage = shortage.filter(|_| sandbox.status.phase == Phase::Pending);
-                return shortage.map_or(Ok((state, sandbox)), Err);
+                return shortage.map_or(Ok(Located { state, sandbox }), Err);
             }
         }
     }
@@ -93,7 +99,7 @@ impl Api {
         let mut sandbox = sandbox.clone();
         let deadline = Instant::now() + LATE_SUSPEND;
         let watch = async move {
-            while api.changed(&sandbox, deadline).await
+            while api.wait_for_change(&sandbox, deadline).await
                 && let Some(now) =
                     api.parts().raft.replica().look(|view| view.state.sandbox(&sandbox.id).cloned())
             {
@@ -120,11 +126,11 @@ impl Api {
         let api = self.clone();
         let id = sandbox.id.clone();
         Box::pin(async move {
-            let look =
+            let check =
                 |view: &View| view.state.sandbox(&id).is_some_and(|now| now.status.is_paused()).then_some(());
             let waiters = &api.parts().waiters;
             let replica = api.parts().raft.replica();
-            while waiters.until(&id, replica, Instant::now() + PAUSE_WAIT, look).await.is_none() {}
+            while waiters.until(&id, replica, Instant::now() + PAUSE_WAIT, check).await.is_none() {}
         })
     }
 
@@ -171,16 +177,17 @@ impl Api {
             sandbox_request::start(&start, actor.clone(), retention)
         };
         match self.submit(request.map_err(rejected)?, deadline).await {
+            // ABORTED means that the sandbox has changed since it was seen idle.
             Err(status) if status.code() != Code::Aborted => Err(status),
             _ => Ok(()),
         }
     }
 
     /// Waits until this node has a newer record of the sandbox, or none. Returns false at the deadline.
-    async fn changed(&self, sandbox: &Sandbox, deadline: Instant) -> bool {
+    async fn wait_for_change(&self, sandbox: &Sandbox, deadline: Instant) -> bool {
         let is_newer = |now: &Sandbox| now.status.revision != sandbox.status.revision;
-        let look = |view: &View| view.state.sandbox(&sandbox.id).is_none_or(is_newer).then_some(());
-        self.parts().waiters.until(&sandbox.id, self.parts().raft.replica(), deadline, look).await.is_some()
+        let check = |view: &View| view.state.sandbox(&sandbox.id).is_none_or(is_newer).then_some(());
+        self.parts().waiters.until(&sandbox.id, self.parts().raft.replica(), deadline, check).await.is_some()
     }
 }
 

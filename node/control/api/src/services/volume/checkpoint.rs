@@ -1,4 +1,7 @@
 //! Requests checkpoints and waits until they are recorded. Snapshots and forks then copy the heads of their volumes.
+//!
+//! A volume's *head* is its newest recorded checkpoint. Its *pin* ties it to the agent that may have newer data, and
+//! only that agent can make a checkpoint.
 
 use std::time::Duration;
 
@@ -19,11 +22,11 @@ use crate::services::status::{Problem, fault, rejected};
 /// How often a wait checks the agent and its transfer. An event about the volume wakes it at once.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// How long a transfer may fail without progress before the wait ends. An agent retries at least twice in this time.
-const FAILING_FOR: Duration = Duration::from_secs(10);
+const MAX_STALL: Duration = Duration::from_secs(10);
 
 /// How a request for a checkpoint has ended.
 #[derive(Debug, PartialEq, Eq)]
-enum Ended {
+enum RequestOutcome {
     Recorded,
     Deleted,
     PinBroken,
@@ -37,6 +40,7 @@ struct Stall {
 }
 
 impl Stall {
+    /// Records the state of the transfer, and returns how long it has stalled.
     fn observe(&mut self, transfer: Option<&v1::Transfer>, now: Instant) -> Duration {
         if transfer.is_none_or(|transfer| transfer.error.is_empty() || transfer.done_bytes > self.furthest) {
             self.since = now;
@@ -53,7 +57,10 @@ impl Api {
         name: VolumeName,
         call: &Call,
     ) -> Result<Volume, Status> {
-        match self.order(Command::Volume(Box::new(VolumeCommand::RequestCheckpoint(name))), call).await? {
+        match self
+            .submit_idempotent(Command::Volume(Box::new(VolumeCommand::RequestCheckpoint(name))), call)
+            .await?
+        {
             Outcome::Volume(volume) => Ok(*volume),
             _ => Err(fault("unexpected outcome for a checkpoint request")),
         }
@@ -66,12 +73,13 @@ impl Api {
         deadline: Instant,
     ) -> Result<(), Status> {
         let Some(agent) = requested.pinned_to() else {
+            // Without a pin, the head has all data. It only has to be intact.
             return self.unless_cut_off(Box::pin(self.require_stored(requested, deadline))).await?;
         };
-        self.unless_cut_off(self.follow_request(requested, agent, deadline)).await?
+        self.unless_cut_off(self.wait_for_agent(requested, agent, deadline)).await?
     }
 
-    async fn follow_request(
+    async fn wait_for_agent(
         &self,
         requested: &Volume,
         agent: &AgentId,
@@ -79,51 +87,55 @@ impl Api {
     ) -> Result<(), Status> {
         let parts = self.parts();
         let name = &requested.name;
-        let failed = |reason, why: String| {
+        let not_checkpointed = |reason, why: String| {
             let problem = Problem::new(reason, format!("volume {name} is not checkpointed: {why}"));
             Err(problem.with("volume", name).with("agent_id", agent).status())
         };
         let mut stall = Stall { furthest: 0, since: Instant::now() };
         loop {
             let until = deadline.min(Instant::now() + CHECK_INTERVAL);
-            let look = |view: &View| ended(&view.state, requested);
-            let found = parts.volume_waiters.until(&requested.id, parts.raft.replica(), until, look).await;
-            match found.map(|(_, ended)| ended) {
-                Some(Ended::Recorded) => return Ok(()),
-                Some(Ended::Deleted) => return Err(rejected(Rejection::VolumeNotFound(name.clone()))),
-                Some(Ended::PinBroken) => {
+            let check = |view: &View| request_outcome(&view.state, requested);
+            let found = parts.volume_waiters.until(&requested.id, parts.raft.replica(), until, check).await;
+            match found.map(|(_, outcome)| outcome) {
+                Some(RequestOutcome::Recorded) => return Ok(()),
+                Some(RequestOutcome::Deleted) => {
+                    return Err(rejected(Rejection::VolumeNotFound(name.clone())));
+                }
+                Some(RequestOutcome::PinBroken) => {
                     let why = format!(
                         "it was unpinned from agent {agent} and lacks the latest writes; see `sandkeeper history \
                          --volume {}`",
                         name.short()
                     );
-                    return failed(Reason::PinBroken, why);
+                    return not_checkpointed(Reason::PinBroken, why);
                 }
-                Some(Ended::AgentLost) => {
+                Some(RequestOutcome::AgentLost) => {
                     let why = format!("its agent {agent} is lost; try again when the agent has reconnected");
-                    return failed(Reason::AgentLost, why);
+                    return not_checkpointed(Reason::AgentLost, why);
                 }
                 None => {}
             }
             let now = Instant::now();
             let transfer = self.activity_of(requested).transfer;
-            let status =
+            let progress =
                 transfer.as_ref().map_or_else(|| "no transfer is reported".to_owned(), describe_transfer);
-            if stall.observe(transfer.as_ref(), now) >= FAILING_FOR {
-                let why = format!("on agent {agent}, {status}; check the volume store and try again");
-                return failed(Reason::CheckpointFailed, why);
+            let stalled_for = stall.observe(transfer.as_ref(), now);
+            if stalled_for >= MAX_STALL {
+                let why = format!("on agent {agent}, {progress}; check the volume store and try again");
+                return not_checkpointed(Reason::CheckpointFailed, why);
             }
             if now >= deadline {
                 let why = format!(
-                    "the deadline has passed, and on agent {agent}, {status}; try again with a longer one"
+                    "the deadline has passed, and on agent {agent}, {progress}; try again with a longer one"
                 );
-                return failed(Reason::CheckpointPending, why);
+                return not_checkpointed(Reason::CheckpointPending, why);
             }
         }
     }
 
-    /// Fails if a snapshot or fork would be rejected. See [`to_checkpoint`].
-    pub(in crate::services) async fn try_copy(
+    /// Decides a snapshot or fork on a draft that is discarded. Fails if it would be rejected, and otherwise returns the
+    /// volumes that need a checkpoint first.
+    pub(in crate::services) async fn dry_run_copy(
         &self,
         request: &Request,
         call: &Call,
@@ -142,8 +154,9 @@ impl Api {
         call: &Call,
     ) -> Result<Outcome, Status> {
         if !from_last_checkpoint {
+            // All checkpoints are requested before the first wait, so that the agents work at the same time.
             let mut requested = Vec::new();
-            for name in self.try_copy(&request, call).await? {
+            for name in self.dry_run_copy(&request, call).await? {
                 requested.push(self.request_checkpoint(name, call).await?);
             }
             for volume in &requested {
@@ -155,18 +168,19 @@ impl Api {
 }
 
 /// How the request in `requested` has ended in this state. `None` while it is open.
-fn ended(state: &State, requested: &Volume) -> Option<Ended> {
+fn request_outcome(state: &State, requested: &Volume) -> Option<RequestOutcome> {
+    // A replica that has not applied the request yet cannot tell.
     let pin = requested.pin.as_ref().filter(|_| state.revision() >= requested.revision)?;
-    let Some(volume) = state.volume(&requested.id) else { return Some(Ended::Deleted) };
+    let Some(volume) = state.volume(&requested.id) else { return Some(RequestOutcome::Deleted) };
     let request = requested.checkpoint_requested;
     // A later pin can fulfil a later request, so a broken pin is checked first.
     if volume.broken_pins.contains(&pin.since) || volume.checkpoint_requested < request {
-        Some(Ended::PinBroken)
+        Some(RequestOutcome::PinBroken)
     } else if volume.checkpoint_done >= request {
-        Some(Ended::Recorded)
+        Some(RequestOutcome::Recorded)
     } else {
         let agent = state.agent(&pin.agent);
-        agent.is_none_or(|agent| agent.status == AgentStatus::Lost).then_some(Ended::AgentLost)
+        agent.is_none_or(|agent| agent.status == AgentStatus::Lost).then_some(RequestOutcome::AgentLost)
     }
 }
 
@@ -185,28 +199,31 @@ mod tests {
         let older = world.offer(&home, false);
         world.run_volume(VolumeCommand::RequestCheckpoint(home.clone()));
         let requested = world.volume(&home).clone();
-        assert_eq!(ended(&before, &requested), None, "this replica is behind");
+        assert_eq!(request_outcome(&before, &requested), None, "this replica is behind");
         world.run_volume(VolumeCommand::Offer(older));
-        assert_eq!(ended(&world.state, &requested), None, "that data is from before the request");
+        assert_eq!(request_outcome(&world.state, &requested), None, "that data is from before the request");
 
         let after = |change: &dyn Fn(&mut World)| {
             let mut world = world.clone();
             change(&mut world);
-            ended(&world.state, &requested)
+            request_outcome(&world.state, &requested)
         };
-        assert_eq!(after(&|world| world.checkpoint(&home, false)), Some(Ended::Recorded));
+        assert_eq!(after(&|world| world.checkpoint(&home, false)), Some(RequestOutcome::Recorded));
         let lose = Command::LoseAgent { agent: agent(), incarnation: incarnation() };
-        assert_eq!(after(&|world| drop(world.run(lose.clone(), Actor::Leader))), Some(Ended::AgentLost));
+        assert_eq!(
+            after(&|world| drop(world.run(lose.clone(), Actor::Leader))),
+            Some(RequestOutcome::AgentLost)
+        );
         let unpin = |world: &mut World| {
             world.stop(&id);
             world.run_volume(VolumeCommand::Unpin(home.clone()));
         };
-        assert_eq!(after(&unpin), Some(Ended::PinBroken));
+        assert_eq!(after(&unpin), Some(RequestOutcome::PinBroken));
         let terminate = |world: &mut World| {
             world.terminate(&id);
             world.report(&id, ReportedState::Absent);
         };
-        assert_eq!(after(&terminate), Some(Ended::Deleted));
+        assert_eq!(after(&terminate), Some(RequestOutcome::Deleted));
     }
 
     #[test]

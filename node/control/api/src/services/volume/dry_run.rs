@@ -17,7 +17,7 @@ pub(in crate::services) fn to_checkpoint(
 ) -> Result<Vec<VolumeName>, Rejection> {
     let sources: Vec<&Volume> = match &request.command {
         Command::ForkSandbox { target, .. } => {
-            let source = Scope::of(&request.actor).find(state, &target.sandbox);
+            let source = Scope::for_actor(&request.actor).find(state, &target.sandbox);
             let has_files = |volume: &&Volume| volume.name.kind != VolumeKind::Machine;
             source.map(|source| state.volumes_of(source).filter(has_files).collect()).unwrap_or_default()
         }

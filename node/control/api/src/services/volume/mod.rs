@@ -7,22 +7,25 @@ pub(super) mod verify;
 
 use sandkeeper_proto::v1::volume_service_server::VolumeService;
 use sandkeeper_proto::{Reason, v1};
-use sandkeeper_statemachine::{Outcome, Rejection, Request as CoreRequest, Volume};
+use sandkeeper_statemachine::{Outcome, Rejection, Volume};
 use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 use verify::ResultStream;
 
 use super::Api;
 use super::call::{Call, DEFAULT_CHECKPOINT_DEADLINE, DEFAULT_DEADLINE};
+use super::convert::Page;
 use super::convert::volume::list::{SnapshotQuery, VolumeQuery};
 use super::convert::volume::request as convert;
-use super::status::{self, Answer, Problem, fault, rejected};
+use super::scope::Confined;
+use super::status::{self, Problem, RpcResult, fault, rejected};
+use super::submit::Submission;
 
 /// The header and the volume of a response.
 type Changed = (Option<v1::ResponseHeader>, Option<v1::Volume>);
 
 impl Api {
-    async fn change_volume(&self, (request, deadline): (CoreRequest, Instant)) -> Result<Changed, Status> {
+    async fn change_volume(&self, Submission { request, deadline }: Submission) -> Result<Changed, Status> {
         match self.submit(request, deadline).await? {
             Outcome::Volume(volume) => self.current_volume(&volume, deadline).await,
             Outcome::Done => {
@@ -41,16 +44,6 @@ impl Api {
         let volume = self.describe_volume(view.state.volume(&changed.id).unwrap_or(changed), &view.state);
         Ok((Some(self.header_written(view.revision())), Some(volume)))
     }
-
-    /// Submits a deletion, and returns the header of its response.
-    pub(super) async fn delete(
-        &self,
-        (request, deadline): (CoreRequest, Instant),
-    ) -> Result<v1::ResponseHeader, Status> {
-        self.submit(request, deadline).await?;
-        // The outcome has no revision, and this replica may not have applied the deletion yet.
-        Ok(self.header(&self.read(None, deadline).await?))
-    }
 }
 
 #[sandkeeper_macros::service]
@@ -61,13 +54,13 @@ impl VolumeService for Api {
     async fn create_volume(
         &self,
         request: Request<v1::CreateVolumeRequest>,
-    ) -> Answer<v1::CreateVolumeResponse> {
-        let (header, volume) = self.change_volume(self.command(request, convert::create)?).await?;
+    ) -> RpcResult<v1::CreateVolumeResponse> {
+        let (header, volume) = self.change_volume(self.decode(request, convert::create)?).await?;
         Ok(Response::new(v1::CreateVolumeResponse { header, volume }))
     }
 
-    async fn get_volume(&self, request: Request<v1::GetVolumeRequest>) -> Answer<v1::GetVolumeResponse> {
-        let (call, request) = Call::confined(request, DEFAULT_DEADLINE)?;
+    async fn get_volume(&self, request: Request<v1::GetVolumeRequest>) -> RpcResult<v1::GetVolumeResponse> {
+        let Confined { call, wire: request } = Call::confined(request, DEFAULT_DEADLINE)?;
         let name = convert::only_volume_ref(request.r#ref.as_ref()).map_err(rejected)?;
         let read = self.read(request.read, call.deadline).await?;
         let volume =
@@ -79,12 +72,12 @@ impl VolumeService for Api {
     async fn list_volumes(
         &self,
         request: Request<v1::ListVolumesRequest>,
-    ) -> Answer<v1::ListVolumesResponse> {
-        let (call, wire) = Call::confined(request, DEFAULT_DEADLINE)?;
+    ) -> RpcResult<v1::ListVolumesResponse> {
+        let Confined { call, wire } = Call::confined(request, DEFAULT_DEADLINE)?;
         let query = VolumeQuery::decode(&wire).map_err(rejected)?;
         let read = self.read(wire.read, call.deadline).await?;
-        let (page, next_page_token) = query.page(&read.state);
-        let volumes = page.into_iter().map(|volume| self.describe_volume(volume, &read.state)).collect();
+        let Page { items: volumes, next_token: next_page_token } =
+            query.page(&read.state).map(|volume| self.describe_volume(volume, &read.state));
         Ok(Response::new(v1::ListVolumesResponse {
             header: Some(self.header(&read)),
             volumes,
@@ -95,24 +88,24 @@ impl VolumeService for Api {
     async fn delete_volume(
         &self,
         request: Request<v1::DeleteVolumeRequest>,
-    ) -> Answer<v1::DeleteVolumeResponse> {
-        let header = Some(self.delete(self.command(request, convert::delete)?).await?);
+    ) -> RpcResult<v1::DeleteVolumeResponse> {
+        let header = Some(self.delete(self.decode(request, convert::delete)?).await?);
         Ok(Response::new(v1::DeleteVolumeResponse { header }))
     }
 
     async fn resize_volume(
         &self,
         request: Request<v1::ResizeVolumeRequest>,
-    ) -> Answer<v1::ResizeVolumeResponse> {
-        let (header, volume) = self.change_volume(self.command(request, convert::resize)?).await?;
+    ) -> RpcResult<v1::ResizeVolumeResponse> {
+        let (header, volume) = self.change_volume(self.decode(request, convert::resize)?).await?;
         Ok(Response::new(v1::ResizeVolumeResponse { header, volume }))
     }
 
     async fn checkpoint_volume(
         &self,
         request: Request<v1::CheckpointVolumeRequest>,
-    ) -> Answer<v1::CheckpointVolumeResponse> {
-        let (call, request) = Call::confined(request, DEFAULT_CHECKPOINT_DEADLINE)?;
+    ) -> RpcResult<v1::CheckpointVolumeResponse> {
+        let Confined { call, wire: request } = Call::confined(request, DEFAULT_CHECKPOINT_DEADLINE)?;
         let name = convert::only_volume_ref(request.r#ref.as_ref()).map_err(rejected)?;
         let requested = self.request_checkpoint(name, &call).await?;
         if !request.no_wait {
@@ -125,16 +118,16 @@ impl VolumeService for Api {
     async fn unpin_volume(
         &self,
         request: Request<v1::UnpinVolumeRequest>,
-    ) -> Answer<v1::UnpinVolumeResponse> {
-        let (header, volume) = self.change_volume(self.command(request, convert::unpin)?).await?;
+    ) -> RpcResult<v1::UnpinVolumeResponse> {
+        let (header, volume) = self.change_volume(self.decode(request, convert::unpin)?).await?;
         Ok(Response::new(v1::UnpinVolumeResponse { header, volume }))
     }
 
     async fn create_volume_snapshot(
         &self,
         request: Request<v1::CreateVolumeSnapshotRequest>,
-    ) -> Answer<v1::CreateVolumeSnapshotResponse> {
-        let (call, wire) = Call::confined(request, DEFAULT_CHECKPOINT_DEADLINE)?;
+    ) -> RpcResult<v1::CreateVolumeSnapshotResponse> {
+        let Confined { call, wire } = Call::confined(request, DEFAULT_CHECKPOINT_DEADLINE)?;
         let command = convert::create_snapshot(&wire, call.actor.clone()).map_err(rejected)?;
         let outcome = self.submit_copy(command, wire.from_last_checkpoint, &call).await?;
         let Outcome::VolumeSnapshot { snapshot, existed } = outcome else {
@@ -148,12 +141,12 @@ impl VolumeService for Api {
     async fn list_volume_snapshots(
         &self,
         request: Request<v1::ListVolumeSnapshotsRequest>,
-    ) -> Answer<v1::ListVolumeSnapshotsResponse> {
-        let (call, wire) = Call::confined(request, DEFAULT_DEADLINE)?;
+    ) -> RpcResult<v1::ListVolumeSnapshotsResponse> {
+        let Confined { call, wire } = Call::confined(request, DEFAULT_DEADLINE)?;
         let query = SnapshotQuery::decode(&wire).map_err(rejected)?;
         let read = self.read(wire.read, call.deadline).await?;
-        let (page, next_page_token) = query.page(&read.state);
-        let snapshots = page.into_iter().map(|snapshot| self.describe_snapshot(snapshot)).collect();
+        let Page { items: snapshots, next_token: next_page_token } =
+            query.page(&read.state).map(|snapshot| self.describe_snapshot(snapshot));
         let header = Some(self.header(&read));
         Ok(Response::new(v1::ListVolumeSnapshotsResponse { header, snapshots, next_page_token }))
     }
@@ -161,25 +154,25 @@ impl VolumeService for Api {
     async fn delete_volume_snapshot(
         &self,
         request: Request<v1::DeleteVolumeSnapshotRequest>,
-    ) -> Answer<v1::DeleteVolumeSnapshotResponse> {
-        let header = Some(self.delete(self.command(request, convert::delete_snapshot)?).await?);
+    ) -> RpcResult<v1::DeleteVolumeSnapshotResponse> {
+        let header = Some(self.delete(self.decode(request, convert::delete_snapshot)?).await?);
         Ok(Response::new(v1::DeleteVolumeSnapshotResponse { header }))
     }
 
     async fn revert_volume(
         &self,
         request: Request<v1::RevertVolumeRequest>,
-    ) -> Answer<v1::RevertVolumeResponse> {
-        let (header, volume) = self.change_volume(self.command(request, convert::revert)?).await?;
+    ) -> RpcResult<v1::RevertVolumeResponse> {
+        let (header, volume) = self.change_volume(self.decode(request, convert::revert)?).await?;
         Ok(Response::new(v1::RevertVolumeResponse { header, volume }))
     }
 
-    async fn verify_volumes(&self, request: Request<v1::VerifyVolumesRequest>) -> Answer<ResultStream> {
-        let (call, request) = Call::confined(request, DEFAULT_DEADLINE)?;
+    async fn verify_volumes(&self, request: Request<v1::VerifyVolumesRequest>) -> RpcResult<ResultStream> {
+        let Confined { call, wire: request } = Call::confined(request, DEFAULT_DEADLINE)?;
         self.stream_verification(request, call).await.map(Response::new)
     }
 
-    async fn adopt_volumes(&self, request: Request<v1::AdoptVolumesRequest>) -> Answer<ResultStream> {
-        self.stream_adoption(Call::of(&request, DEFAULT_DEADLINE)?).await.map(Response::new)
+    async fn adopt_volumes(&self, request: Request<v1::AdoptVolumesRequest>) -> RpcResult<ResultStream> {
+        self.stream_adoption(Call::from_request(&request, DEFAULT_DEADLINE)?).await.map(Response::new)
     }
 }

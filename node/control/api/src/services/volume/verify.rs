@@ -7,7 +7,7 @@ use futures::stream::BoxStream;
 use futures::{FutureExt, StreamExt};
 use parking_lot::Mutex;
 use sandkeeper_control_leader::volume_store::{Failure, Finding, Inspector, inherited_blobs, is_search_due};
-use sandkeeper_control_leader::wire::stored;
+use sandkeeper_control_wire::stored;
 use sandkeeper_proto::Reason;
 use sandkeeper_proto::v1::{self, CheckpointHealth};
 use sandkeeper_statemachine::{
@@ -139,6 +139,7 @@ impl Api {
             let report = Report::default();
             let flush = || async {
                 let results = std::mem::take(&mut *report.results.lock());
+                // Without results, an empty message still reports the progress.
                 for results in results.chunks(MAX_RESULTS).chain(results.is_empty().then_some(&[][..])) {
                     let results = results.to_vec();
                     let read_bytes = report.progress.done();
@@ -203,6 +204,7 @@ impl Api {
             let finding = inspector.inspect_blob(namespace, blob.digest, wire.read_data).await?;
             report.results.lock().push(self.blob_result(namespace, blob.digest, finding));
         }
+        // Repairs are awaited last, so that agents work on them while the rest is inspected.
         let mut idle_since = Instant::now();
         for (id, reason) in damaged {
             let result = match self.until_repaired(id, &mut idle_since).await {

@@ -1,13 +1,11 @@
 //! Lists the access that a backup gives. Any of it may have been withdrawn since, and no agent would know.
 
 use sandkeeper_statemachine::{AgentStatus, Grants, Sandbox, SandboxUpdate, State, Timestamp, TokenState};
+use sandkeeper_vocabulary::labels;
+use sandkeeper_vocabulary::previews::EXPOSING_LABELS;
 
 use super::findings::{Change, Findings, is_reviewed, rules_text};
 use crate::services::convert::access::grants;
-
-/// The labels with which gateways open a sandbox's previews to others.
-const PREVIEW_LABELS: [&str; 3] =
-    ["sandkeeper/public-ports", "sandkeeper/public-traffic", "sandkeeper/preview-origins"];
 
 /// `restored` is the time of the restore. `has_certificate` says whether this node could be part of a secured cluster.
 pub(super) fn list(state: &State, restored: Timestamp, has_certificate: bool, findings: &mut Findings) {
@@ -74,20 +72,21 @@ pub(super) fn list(state: &State, restored: Timestamp, has_certificate: bool, fi
 }
 
 fn previews(sandbox: &Sandbox, findings: &mut Findings) {
+    // The labels are shown as they are stored, so an entry that opens nothing is listed too.
     let (open, other): (Vec<_>, Vec<_>) = sandbox
         .status
         .labels
         .iter()
-        .partition(|(name, value)| PREVIEW_LABELS.contains(name) && *value != "false");
+        .partition(|(name, value)| EXPOSING_LABELS.contains(name) && *value != "false");
     if open.is_empty() {
         return;
     }
     let open: Vec<_> = open
         .iter()
-        .map(|(name, value)| format!("{} {value}", name.trim_start_matches("sandkeeper/")))
+        .map(|(name, value)| format!("{} {value}", name.trim_start_matches(labels::PREFIX)))
         .collect();
     let update = SandboxUpdate { labels: Some(other.into_iter().collect()), ..SandboxUpdate::default() };
-    let close = Change::of_sandbox("make private", sandbox, update);
+    let close = Change::for_sandbox("make private", sandbox, update);
     findings.unverified("preview", &sandbox.spec.name, open.join("; "), Some(close));
 }
 

@@ -5,17 +5,19 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use sandkeeper_control_leader::wire::egress_sources;
+use sandkeeper_control_wire::egress_sources;
 use sandkeeper_egress_rules::Rule;
 use sandkeeper_proto::v1;
 use sandkeeper_statemachine::{
-    Capabilities, EgressChange, EgressCommand, EgressRules, Label, NetworkMode, Sandbox, SandboxId,
-    SandboxUpdate, State, Timestamp,
+    EgressChange, EgressCommand, EgressRules, Label, NetworkMode, Sandbox, SandboxId, SandboxUpdate, State,
+    Timestamp,
 };
+use sandkeeper_vocabulary::capabilities;
+use sandkeeper_vocabulary::nanos::SECOND;
 use smol_str::{SmolStr, ToSmolStr};
 
 use super::findings::{Change, Findings, is_reviewed, rules_text};
-use crate::services::convert::egress::policy;
+use crate::services::convert::egress::{PolicyChange, policy};
 
 /// The digests that agents report for a sandbox without rules, and for rules that they cannot identify.
 const NO_RULES: u64 = 0;
@@ -40,11 +42,11 @@ impl Comparison {
     }
 
     /// Takes an agent's report about any generation of a sandbox.
-    pub fn hear(&mut self, id: &SandboxId, terms: v1::SandboxTerms, plan: Option<v1::EgressPlan>) {
+    pub fn add_report(&mut self, id: &SandboxId, terms: v1::SandboxTerms, plan: Option<v1::EgressPlan>) {
         let Some(sandbox) =
             self.state.sandbox(id).filter(|sandbox| is_reviewed(&self.state, sandbox)).cloned()
         else {
-            return self.hear_of_unknown(&plan.unwrap_or_default());
+            return self.compare_unknown(&plan.unwrap_or_default());
         };
         self.compare_lifetime(&sandbox, terms);
         let digest = plan.as_ref().map_or(terms.egress_digest, |plan| plan.digest);
@@ -67,7 +69,7 @@ impl Comparison {
     }
 
     /// A sandbox that is newer than the backup still shows the policy and the secrets of its namespace.
-    fn hear_of_unknown(&mut self, plan: &v1::EgressPlan) {
+    fn compare_unknown(&mut self, plan: &v1::EgressPlan) {
         let Some(sources) = &plan.sources else { return };
         let Ok(namespace) = sources.namespace.parse::<Label>() else { return };
         let backup = self.state.egress_policy(&namespace).cloned().unwrap_or_default();
@@ -88,22 +90,18 @@ impl Comparison {
             };
             self.findings.differs("suspension", name, detail, None);
         }
-        let (Some(end), Some(expiry), Some(reported)) =
-            (sandbox.end_time(), status.expire_time, terms.expire_time)
-        else {
-            return;
-        };
+        let Some(end) = sandbox.end_time() else { return };
+        let Some(expiry) = status.expire_time else { return };
+        let Some(reported) = terms.expire_time else { return };
         // Agents know only the end, which for a sandbox that pauses is a retention after its expiry.
         let gain = reported.saturating_sub(end.0);
         let later = (reported != 0).then(|| expiry.plus(gain));
         if !terms.ended && later.is_none_or(|later| later > expiry.max(self.now)) {
-            let text = later.map_or_else(
-                || "never expire".to_owned(),
-                |_| format!("extend by {}s", gain / 1_000_000_000),
-            );
+            let text =
+                later.map_or_else(|| "never expire".to_owned(), |_| format!("extend by {}s", gain / SECOND));
             let date = later.map(|time| self.state.timeline().real_time(time));
             let update = SandboxUpdate { expire_time: Some(date), ..SandboxUpdate::default() };
-            let change = Change::of_sandbox(text, sandbox, update);
+            let change = Change::for_sandbox(text, sandbox, update);
             self.findings.differs("expiry", name, "was extended after the backup", Some(change));
         }
     }
@@ -116,6 +114,7 @@ impl Comparison {
         if let Some(detail) = difference(&options.egress_rules(), &own) {
             self.findings.differs("egress", name, detail, restrict(sandbox, &own));
         }
+        // A policy belongs to the namespace, so `finish` compares it once all agents have reported.
         let known = self.policies.entry(name.namespace.clone()).or_default();
         *known = intersection(known, &policy);
 
@@ -161,7 +160,7 @@ impl Comparison {
             let delete =
                 EgressCommand::DeleteSecret { namespace: namespace.clone(), name: name.as_str().into() };
             let change =
-                used.contains_key(name).then(|| Change::of_namespace("delete the old value", delete));
+                used.contains_key(name).then(|| Change::for_namespace("delete the old value", delete));
             self.findings.differs("secret", format!("{namespace}/{name}"), what, change);
         }
     }
@@ -174,7 +173,7 @@ impl Comparison {
             let Some(detail) = difference(&backup, &agent) else { continue };
             let change = narrowed(&backup, &agent).map(|rules| {
                 let text = rules_text(&rules);
-                Change::of_namespace(
+                Change::for_namespace(
                     text,
                     EgressCommand::SetPolicy { namespace: namespace.clone(), rules: Some(rules) },
                 )
@@ -210,7 +209,7 @@ fn takes_plans(state: &State, sandbox: &Sandbox) -> bool {
     let agent = sandbox.holder().and_then(|agent| state.agent(agent));
     sandbox.network_mode() == Some(NetworkMode::Bridge)
         && agent.is_some_and(|agent| {
-            agent.spec.effective_capabilities().features.contains(Capabilities::EGRESS_NAMES)
+            agent.spec.effective_capabilities().features.contains(capabilities::EGRESS_NAMES)
         })
 }
 
@@ -226,7 +225,7 @@ fn restrict(sandbox: &Sandbox, limit: &EgressRules) -> Option<Change> {
 }
 
 fn change_egress(text: String, sandbox: &Sandbox, change: EgressChange) -> Change {
-    Change::of_sandbox(
+    Change::for_sandbox(
         text,
         sandbox,
         SandboxUpdate { egress: Some(Box::new(change)), ..SandboxUpdate::default() },
@@ -236,7 +235,7 @@ fn change_egress(text: String, sandbox: &Sandbox, change: EgressChange) -> Chang
 /// Rules that cannot be read allow nothing.
 fn decode(rules: Option<v1::EgressRules>) -> EgressRules {
     match policy(&v1::SetEgressPolicyRequest { rules, ..Default::default() }) {
-        Ok((_, EgressCommand::SetPolicy { rules, .. })) => rules.unwrap_or_default(),
+        Ok(PolicyChange { command: EgressCommand::SetPolicy { rules, .. }, .. }) => rules.unwrap_or_default(),
         _ => CLOSED,
     }
 }

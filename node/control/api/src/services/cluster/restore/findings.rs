@@ -21,14 +21,14 @@ pub(super) struct Change {
 }
 
 impl Change {
-    pub fn of_sandbox(text: impl Into<String>, sandbox: &Sandbox, update: SandboxUpdate) -> Self {
+    pub fn for_sandbox(text: impl Into<String>, sandbox: &Sandbox, update: SandboxUpdate) -> Self {
         let sandbox =
             SandboxRef::Id { namespace: sandbox.spec.name.namespace.clone(), id: sandbox.id.clone() };
         let target = Target { sandbox, expected_revision: None };
         Self { text: text.into(), command: Command::UpdateSandbox { target, update } }
     }
 
-    pub fn of_namespace(text: impl Into<String>, command: EgressCommand) -> Self {
+    pub fn for_namespace(text: impl Into<String>, command: EgressCommand) -> Self {
         Self { text: text.into(), command: Command::Access(Box::new(AccessCommand::Egress(command))) }
     }
 }
@@ -39,6 +39,13 @@ pub(super) struct Findings {
     mode: RestoreMode,
     found: BTreeMap<(&'static str, String), v1::RestoreFinding>,
     changes: Vec<Change>,
+}
+
+/// The findings of a response.
+pub(super) struct Page {
+    pub findings: Vec<v1::RestoreFinding>,
+    /// How many did not fit.
+    pub omitted: u64,
 }
 
 impl Findings {
@@ -92,10 +99,10 @@ impl Findings {
         std::mem::take(&mut self.changes)
     }
 
-    /// The most important findings that fit into a response, and the number of the others.
-    pub fn into_page(self) -> (Vec<v1::RestoreFinding>, u64) {
+    /// The most important findings that fit into a response.
+    pub fn into_page(self) -> Page {
         let mut all: Vec<_> = self.found.into_values().collect();
-        let mut bytes: _ = 0;
+        let mut bytes = 0;
         // Without their agents, all sandboxes have a finding. These must not displace the credentials.
         all.sort_by_key(|found| {
             (found.change.is_empty(), !found.differs, matches!(&*found.kind, "egress" | "expiry"))
@@ -106,7 +113,7 @@ impl Findings {
             bytes <= MAX_BYTES
         });
         let omitted = (total - all.len()) as u64;
-        (all, omitted)
+        Page { findings: all, omitted }
     }
 }
 

@@ -20,7 +20,7 @@ use tokio::time::{Instant, sleep};
 use tonic::{Code, Status};
 
 use self::compare::Comparison;
-use self::findings::{Change, Findings, is_reviewed};
+use self::findings::{Change, Findings, Page, is_reviewed};
 use crate::services::Api;
 use crate::services::call::Call;
 use crate::services::convert::invalid;
@@ -39,7 +39,7 @@ impl Api {
             let text = "this cluster has no unconfirmed restore, so there is nothing to review";
             return Err(rejected(Rejection::FailedPrecondition(text.to_owned())));
         };
-        let (findings, omitted) = found.into_page();
+        let Page { findings, omitted } = found.into_page();
         let read = self.read(None, call.deadline).await?;
         Ok(v1::ReviewRestoreResponse { header: Some(self.header(&read)), findings, omitted })
     }
@@ -48,15 +48,16 @@ impl Api {
         let mut found = Box::pin(self.examine_restore(mode, call)).await?.unwrap_or_default();
         let changes = stream::iter(found.take_changes()).map(|change| self.correct_backup(change, call));
         changes.buffer_unordered(CONCURRENT).try_collect::<()>().await?;
-        self.order(Command::ConfirmRestore, call).await?;
-        let (findings, omitted) = found.into_page();
+        self.submit_idempotent(Command::ConfirmRestore, call).await?;
+        let Page { findings, omitted } = found.into_page();
         let read = self.read(None, call.deadline).await?;
         Ok(v1::ConfirmRestoreResponse { header: Some(self.header(&read)), findings, omitted })
     }
 
     async fn correct_backup(&self, Change { text, command }: Change, call: &Call) -> Result<(), Status> {
-        let Err(status) = self.order(command, call).await else { return Ok(()) };
+        let Err(status) = self.submit_idempotent(command, call).await else { return Ok(()) };
         match status.code() {
+            // What is gone needs no correction.
             Code::NotFound => Ok(()),
             Code::Unavailable | Code::DeadlineExceeded | Code::Unauthenticated => Err(status),
             _ => Err(rejected(Rejection::FailedPrecondition(format!(
@@ -95,7 +96,7 @@ impl Api {
                 )));
             }
             if let Some(v1::EgressPong { pong: Some(v1::Pong { terms: Some(terms), .. }), plan }) = response {
-                comparison.hear(&id, terms, plan);
+                comparison.add_report(&id, terms, plan);
             }
         }
         let has_certificate = self.parts().raft.security().credentials().is_some();
@@ -127,7 +128,7 @@ impl Api {
             let state = self.parts().raft.replica().look(|view| view.state.clone());
             let are_registered = state.agents().all(|agent| agent.status != AgentStatus::Lost);
             let Outcome::Unknown { sandboxes, unheard, .. } =
-                self.order(Command::ListUnknown { agent: None }, call).await?
+                self.submit_idempotent(Command::ListUnknown { agent: None }, call).await?
             else {
                 break;
             };

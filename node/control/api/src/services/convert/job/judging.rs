@@ -149,7 +149,7 @@ fn check_groups(fields: &mut Fields, task: &v1::JobTask) {
             "depends_on",
             "must name other groups",
         );
-        fields.take_in(&format!("task.groups[{index}]."), own);
+        fields.merge(&format!("task.groups[{index}]."), own);
     }
     for (index, case) in task.cases.iter().enumerate().take(MAX_CASES) {
         check_points(fields, &format!("task.cases[{index}].points"), case.points);

@@ -7,18 +7,19 @@ use std::mem::take;
 
 use prost::Message;
 use prost_types::Duration as WireDuration;
-use sandkeeper_control_leader::wire::{PAUSE, duration};
+use sandkeeper_control_wire::{PAUSE, duration};
 use sandkeeper_proto::v1;
 use sandkeeper_statemachine::{
     Actor, Blob, Command, Job, JobCallback, JobCommand, JobFile, JobInput, JobProgress, JobResult, Payload,
     Phase, Rejection, Request, SandboxId, State, Verdict, check_job,
 };
+use sandkeeper_vocabulary::nanos::HOUR;
 
 use super::sandbox::create;
 use super::sandbox::lifecycle::nanos_of;
 use super::{Fields, Retention};
 
-const DEFAULT_RETENTION: i64 = 3_600_000_000_000;
+const DEFAULT_RETENTION: i64 = HOUR;
 const VERDICTS: [(Verdict, v1::JobStatus); 5] = [
     (Verdict::Exited, v1::JobStatus::Exited),
     (Verdict::TimeLimit, v1::JobStatus::TimeLimit),
@@ -39,9 +40,9 @@ pub(crate) fn submit(
     let namespace = fields.label_or_default("namespace", &wire.namespace);
     let mut own = Fields::default();
     let sandbox = sandbox(&mut own, wire.sandbox.unwrap_or_default());
-    let mut sandbox = Box::new(create::what(&mut own, sandbox, caller.id.clone()));
+    let mut sandbox = Box::new(create::decode(&mut own, sandbox, caller.id.clone()));
     sandbox.spec.name.namespace = namespace;
-    fields.take_in("sandbox.", own);
+    fields.merge("sandbox.", own);
     let mut input = input(&mut fields, wire.task.unwrap_or_default());
     input.note = options::note(&mut fields, wire.tag, wire.attachment.as_ref()).map(Into::into);
     input.callback = (!wire.callback_url.is_empty()).then(|| JobCallback::new(wire.callback_url).into());
@@ -134,6 +135,7 @@ pub(crate) fn task(input: &JobInput) -> v1::JobTask {
             max_result_bytes: options.result_bytes,
             ..decoded(&options.task)
         };
+        // A linked case is stored without its data, and the agent gets a copy.
         for (link, first) in task.links().collect::<Vec<_>>() {
             let v1::JobCase { stdin, expected_output, .. } = task.cases[first].clone();
             task.cases[link].stdin = stdin;
@@ -174,6 +176,7 @@ pub(crate) fn result(mut wire: v1::JobResult) -> JobResult {
     result.cpu_time = nanos(wire.cpu_time.take());
     result.error = take(&mut wire.error);
     let blobs = wire.full_result.iter().filter_map(|blob| blob.digest.parse().ok()).collect();
+    // The fields above were taken out of `wire`. What remains is stored as it is.
     result.details = (wire.encoded_len() > 0).then(|| Payload::new(wire.encode_to_vec(), blobs));
     result
 }
@@ -228,8 +231,12 @@ pub(crate) fn job(job: &Job, state: &State) -> v1::Job {
 pub(crate) fn listed(found: &Job, state: &State) -> v1::Job {
     let mut wire = v1::Job { attachment: None, ..job(found, state) };
     if let Some(result) = &mut wire.result {
-        (result.stdout, result.stderr, result.files, result.cases, result.compile, result.groups) =
-            Default::default();
+        result.stdout.clear();
+        result.stderr.clear();
+        result.files.clear();
+        result.cases.clear();
+        result.compile = None;
+        result.groups.clear();
     }
     wire
 }

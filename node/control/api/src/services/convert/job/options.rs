@@ -5,20 +5,20 @@ use std::collections::BTreeMap;
 
 use prost::Message;
 use prost_types::Duration as WireDuration;
-use sandkeeper_control_leader::wire::duration;
+use sandkeeper_control_wire::duration;
 use sandkeeper_proto::v1;
 use sandkeeper_statemachine::limits::{MAX_TEXT_BYTES, check_program};
 use sandkeeper_statemachine::{
     BlobDigest, JobNote, JobOptions, MAX_JOB_FILES, MAX_JOB_OUTPUT_BYTES, Payload, RunMemory,
 };
+use sandkeeper_vocabulary::nanos::{HOUR, MILLISECOND, SECOND};
 
 use super::judging::{self, MAX_CASES, MAX_PASSES};
 use crate::services::convert::Fields;
 use crate::services::convert::sandbox::lifecycle::nanos_of;
 
-const SECOND: i64 = 1_000_000_000;
 const MIB: u64 = 1 << 20;
-const MAX_TIME: i64 = 3_600 * SECOND;
+const MAX_TIME: i64 = HOUR;
 /// Other pinned runs wait for the CPU meanwhile.
 const MAX_PINNED_TIME: i64 = 300 * SECOND;
 const MAX_FILES: usize = 1_024;
@@ -38,10 +38,11 @@ pub(super) fn fill_defaults(task: &mut v1::JobTask) {
     let cpu_time = task.cpu_time_limit.as_ref().and_then(nanos_of).map(|nanos| nanos.clamp(0, MAX_TIME));
     task.time_limit
         .get_or_insert(duration(cpu_time.map_or(60 * SECOND, |cpu| MAX_TIME.min(3 * cpu + SECOND))));
-    or_default(&mut task.output_limit, if task.cases.is_empty() { 64 << 10 } else { 1 << 10 });
+    fill_default(&mut task.output_limit, if task.cases.is_empty() { 64 << 10 } else { 1 << 10 });
 }
 
-fn or_default<T: Copy + Default + PartialEq>(value: &mut T, default: T) -> T {
+/// Replaces an unset value with `default`, and returns the value.
+fn fill_default<T: Copy + Default + PartialEq>(value: &mut T, default: T) -> T {
     if *value == T::default() {
         *value = default;
     }
@@ -73,8 +74,8 @@ pub(super) fn note(fields: &mut Fields, tag: String, attachment: Option<&v1::Job
 pub(super) fn decode(fields: &mut Fields, mut task: v1::JobTask) -> JobOptions {
     let is_isolated = task.compile.is_some() || !task.cases.is_empty();
     if is_isolated {
-        or_default(&mut task.process_limit, 256);
-        or_default(&mut task.max_output, 128 * MIB);
+        fill_default(&mut task.process_limit, 256);
+        fill_default(&mut task.max_output, 128 * MIB);
     }
     let time_limit = task.time_limit.as_ref().and_then(nanos_of).unwrap_or(0).clamp(0, MAX_TIME);
     check_limits(fields, &task, time_limit);
@@ -186,19 +187,19 @@ impl<'a> Checker<'a> {
             "must name a program",
         );
         own.check(check_program(command, &BTreeMap::new(), ""));
-        self.fields.take_in(&format!("{parent}."), own);
+        self.fields.merge(&format!("{parent}."), own);
     }
 
     /// Returns nanoseconds.
     fn time(&mut self, field: &str, time: &mut Option<WireDuration>, default: i64) -> i64 {
         let nanos = nanos_of(time.get_or_insert(duration(default)));
-        let nanos = nanos.filter(|nanos| (SECOND / 1_000..=MAX_TIME).contains(nanos));
+        let nanos = nanos.filter(|nanos| (MILLISECOND..=MAX_TIME).contains(nanos));
         self.fields.require(nanos.is_some(), field, "must be from 1 millisecond to 1 hour");
         nanos.unwrap_or(0)
     }
 
     fn memory_limit(&mut self, parent: &str, bytes: &mut u64, default: u64) -> u64 {
-        let is_valid = (MIB..=MIB * MIB).contains(&or_default(bytes, default));
+        let is_valid = (MIB..=MIB * MIB).contains(&fill_default(bytes, default));
         self.fields.require(is_valid, &format!("{parent}.memory_limit"), "must be from 1 MiB to 1 TiB");
         *bytes
     }

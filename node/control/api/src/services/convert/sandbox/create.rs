@@ -13,15 +13,14 @@ use sandkeeper_statemachine::{
     Actor, Command, CreateSandbox, Expiry, FailurePolicy, FromTemplate, Mode, NetworkMode, Rejection,
     Request, RequestId, Resources, SandboxName, SandboxSpec, SharedSpec, TextMap, Timestamp,
 };
+use sandkeeper_vocabulary::nanos::HOUR;
 
 use super::lifecycle::{lifecycle, nanos_of};
 use super::{network, options};
 use crate::services::convert::volume::request as volume_request;
 use crate::services::convert::{Fields, Retention};
 /// The default time that a create waits for capacity, in nanoseconds: one hour.
-pub const DEFAULT_CAPACITY_TIMEOUT_NANOS: i64 = 3600 * NANOS_PER_SECOND;
-
-const NANOS_PER_SECOND: i64 = 1_000_000_000;
+pub const DEFAULT_CAPACITY_TIMEOUT_NANOS: i64 = HOUR;
 
 /// Decodes a create.
 ///
@@ -35,13 +34,13 @@ pub(crate) fn create(
     let mut fields = Fields::default();
     fields.size(&wire);
     let caller = retention.caller_id(&mut fields, &wire.request_id);
-    let create = what(&mut fields, wire, caller.id.clone());
+    let create = decode(&mut fields, wire, caller.id.clone());
     fields.done()?;
     Ok(Request { actor, id: Some(caller), command: Command::CreateSandbox(Box::new(create)) })
 }
 
 /// Decodes a create except for its request id, and records violations in `fields`.
-pub(in crate::services::convert) fn what(
+pub(in crate::services::convert) fn decode(
     fields: &mut Fields,
     mut wire: v1::CreateSandboxRequest,
     request_id: RequestId,
@@ -52,8 +51,8 @@ pub(in crate::services::convert) fn what(
     let queue = queue_timeout(fields, wire.queue_timeout, wire.wait_for_capacity);
     let is_streamed = matches!(request_id, RequestId::Stream { .. });
     fields.require(queue.is_none() || !is_streamed, "queue_timeout", "cannot be used in a stream");
-    let volumes = volume_request::of_create(fields, &wire);
-    let options = options::of_create(fields, &wire);
+    let volumes = volume_request::from_create(fields, &wire);
+    let options = options::from_create(fields, &wire);
     let from_template = from_template(fields, &wire);
     let mode = if from_template.is_some() { Mode::Strong } else { mode(fields, wire.mode) };
     let secrets = sealed(fields, wire.secret_envs);
@@ -70,7 +69,7 @@ pub(in crate::services::convert) fn what(
             envs: wire.envs.into(),
             working_dir: wire.working_dir,
             ports: ports(fields, &wire.exposed_ports),
-            network: network::wanted(fields, wire.network, &wire.host_ports),
+            network: network::decode(fields, wire.network, &wire.host_ports),
             resources: wanted_resources(fields, wire.resources),
             pool: fields.label_or_default("pool_ref", &wire.pool_ref),
             runtime_class: (!wire.runtime_class.is_empty()).then(|| wire.runtime_class.into()),

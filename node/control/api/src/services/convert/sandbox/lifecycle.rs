@@ -1,15 +1,15 @@
 //! The lifecycle settings of sandboxes.
 
 use prost_types::Duration as WireDuration;
-use sandkeeper_control_leader::wire::NANOS_PER_SECOND;
 use sandkeeper_proto::v1::probe::Check as WireCheck;
 use sandkeeper_proto::v1::{self};
 use sandkeeper_statemachine::{Check, Lifecycle, Probe};
+use sandkeeper_vocabulary::nanos::SECOND;
 
 use crate::services::convert::Fields;
 
 /// The default interval and timeout of a probe, in nanoseconds. It matches the Kubernetes probe timeout.
-const DEFAULT_PROBE_NANOS: i64 = NANOS_PER_SECOND;
+const DEFAULT_PROBE_NANOS: i64 = SECOND;
 
 /// Decodes the lifecycle settings of a create.
 pub(in crate::services::convert) fn lifecycle(
@@ -67,7 +67,7 @@ pub(in crate::services::convert) fn time(
 /// A duration in nanoseconds, or `None` if it is negative or invalid. In a valid one, both parts have the
 /// same sign and `nanos` is below one second.
 pub(in crate::services::convert) fn nanos_of(wire: &WireDuration) -> Option<i64> {
-    let normal = (0..NANOS_PER_SECOND).contains(&wire.nanos.into()) && wire.seconds >= 0;
-    let seconds = wire.seconds.checked_mul(NANOS_PER_SECOND).filter(|_| normal)?;
+    let normal = (0..SECOND).contains(&wire.nanos.into()) && wire.seconds >= 0;
+    let seconds = wire.seconds.checked_mul(SECOND).filter(|_| normal)?;
     seconds.checked_add(wire.nanos.into())
 }

@@ -41,16 +41,10 @@ impl Filter {
     ///
     /// # Errors
     /// Every violation.
-    pub(crate) fn read(wire: &v1::ListSandboxesRequest) -> Result<Self, Rejection> {
+    pub(crate) fn decode(wire: &v1::ListSandboxesRequest) -> Result<Self, Rejection> {
         let mut fields = Fields::default();
-        let namespace = match wire.namespace.as_str() {
-            "" => None,
-            text => fields.parsed("namespace", text),
-        };
-        let agent = match wire.agent_id.as_str() {
-            "" => None,
-            text => fields.parsed("agent_id", text),
-        };
+        let namespace = fields.optional("namespace", &wire.namespace);
+        let agent = fields.optional("agent_id", &wire.agent_id);
         let phases = phases(&mut fields, &wire.phases);
         let selector = fields.optional("selector", &wire.selector).unwrap_or_default();
         let size = wire.page_size;
@@ -192,7 +186,7 @@ mod tests {
             v1::ListSandboxesRequest { label_selector: labels("web"), ..request() },
         ];
         for wire in yes {
-            assert!(Filter::read(&wire).unwrap().matches(sandbox), "{wire:?}");
+            assert!(Filter::decode(&wire).unwrap().matches(sandbox), "{wire:?}");
         }
         let no = [
             v1::ListSandboxesRequest { namespace: "prod".into(), ..request() },
@@ -201,7 +195,7 @@ mod tests {
             v1::ListSandboxesRequest { label_selector: labels("db"), ..request() },
         ];
         for wire in no {
-            assert!(!Filter::read(&wire).unwrap().matches(sandbox), "{wire:?}");
+            assert!(!Filter::decode(&wire).unwrap().matches(sandbox), "{wire:?}");
         }
     }
 
@@ -216,7 +210,7 @@ mod tests {
             v1::ListSandboxesRequest { page_size: MAX_PAGE_SIZE + 1, ..request() },
         ];
         for wire in bad {
-            assert!(matches!(Filter::read(&wire), Err(Rejection::Invalid(_))), "{wire:?}");
+            assert!(matches!(Filter::decode(&wire), Err(Rejection::Invalid(_))), "{wire:?}");
         }
         let sized = v1::ListSandboxesRequest { page_size: 3, page_token: "x".into(), ..request() };
         assert_eq!(checksum(&sized), checksum(&request()));

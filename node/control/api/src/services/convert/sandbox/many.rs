@@ -1,4 +1,6 @@
 //! Decodes batches and streams of creates.
+//!
+//! The stream is a frozen path: it gets fixes, but nothing new. Use batches or multiplexed writes instead.
 
 use sandkeeper_proto::v1;
 use sandkeeper_statemachine::limits::MAX_BATCH_CREATES;
@@ -24,13 +26,17 @@ pub(crate) fn batch(
     let caller = retention.caller_id(&mut fields, &wire.request_id);
     let namespace = fields.label_or_default("namespace", &wire.namespace);
     let count = wire.creates.len();
-    let good = (1..=MAX_BATCH_CREATES).contains(&count);
-    fields.require(good, "creates", format!("must have 1 to {MAX_BATCH_CREATES} creates, has {count}"));
+    let is_valid_count = (1..=MAX_BATCH_CREATES).contains(&count);
+    fields.require(
+        is_valid_count,
+        "creates",
+        format!("must have 1 to {MAX_BATCH_CREATES} creates, has {count}"),
+    );
     let mut creates = Vec::with_capacity(count.min(MAX_BATCH_CREATES));
     for (index, wire) in wire.creates.into_iter().take(MAX_BATCH_CREATES).enumerate() {
         let mut one = Fields::default();
         creates.push(one_of_many(&mut one, wire, &namespace, caller.id.clone()));
-        fields.take_in(&format!("creates[{index}]."), one);
+        fields.merge(&format!("creates[{index}]."), one);
     }
     fields.done()?;
     Ok(Request { actor, id: Some(caller), command: Command::CreateSandboxes(creates) })
@@ -55,7 +61,7 @@ fn one_of_many(
         "must be empty: the batch or stream identifies this create",
     );
     wire.namespace = namespace.to_string();
-    create::what(fields, wire, request_id)
+    create::decode(fields, wire, request_id)
 }
 
 /// The decoded first message of a stream.

@@ -11,7 +11,7 @@ pub(crate) mod target;
 
 use std::collections::BTreeMap;
 
-use sandkeeper_control_leader::wire::{allocated, duration, egress, resources, wire_options, wire_probe};
+use sandkeeper_control_wire::{duration, egress, host_ports, mode, resources, wire_options, wire_probe};
 use sandkeeper_proto::v1;
 use sandkeeper_statemachine::{
     CauseKind, FailurePolicy, Mode, Phase, Sandbox, SandboxCreated, SandboxId, SandboxName, SandboxOptions,
@@ -99,10 +99,8 @@ pub(super) fn wire_failure_policy(policy: FailurePolicy) -> v1::FailurePolicy {
 /// Encodes a sandbox. `agents` provides its agent's address.
 pub fn sandbox(sandbox: &Sandbox, agents: &State) -> v1::Sandbox {
     let status = &sandbox.status;
-    let asked = of_spec(&sandbox.id, &sandbox.spec, sandbox.created);
-    let allocation = sandbox.allocation(status.generation);
-    let (network, host_ports) = allocation
-        .map_or_else(|| (asked.network, asked.host_ports.clone()), |held| allocated(&held.connection));
+    let requested = from_spec(&sandbox.id, &sandbox.spec, sandbox.created);
+    let connection = sandbox.allocation(status.generation).map(|held| &held.connection);
     v1::Sandbox {
         phase: phase(sandbox).into(),
         suspension: suspension(sandbox).into(),
@@ -123,14 +121,14 @@ pub fn sandbox(sandbox: &Sandbox, agents: &State) -> v1::Sandbox {
         reason: status.reason.clone(),
         exit_code: status.exit_code,
         running_timestamp: status.running_since.map_or(0, |time| time.0),
-        network,
-        host_ports,
-        termination_grace: status.termination_grace.map(duration).or(asked.termination_grace),
+        network: connection.map_or(requested.network, |connection| mode(connection.mode).into()),
+        host_ports: connection.map_or_else(|| requested.host_ports.clone(), host_ports),
+        termination_grace: status.termination_grace.map(duration).or(requested.termination_grace),
         restart_count: status.restarts,
         idle_timed_out: status.idle_timed_out(),
         cause: cause(sandbox).into(),
         has_kept_files: agents.has_kept_files(sandbox),
-        ..asked
+        ..requested
     }
 }
 
@@ -195,12 +193,20 @@ pub(super) fn created(id: &SandboxId, created: &SandboxCreated, time: Timestamp)
         expire_time: created.expire_time.map_or(0, |time| time.0),
         failure_policy: wire_failure_policy(created.failure_policy).into(),
         recovery_timeout_seconds: created.recovery_timeout_seconds,
-        ..of_spec(id, &created.spec, time)
+        ..from_spec(id, &created.spec, time)
     }
 }
 
-/// The fields that an update changed, and their new values.
-pub(super) fn updated(update: &SandboxUpdate) -> (Vec<String>, v1::Sandbox) {
+/// An update as an event shows it.
+pub(super) struct Updated {
+    /// The names of the fields that it changed.
+    pub changed: Vec<String>,
+    /// Their new values.
+    pub values: v1::Sandbox,
+}
+
+/// Encodes an update.
+pub(super) fn updated(update: &SandboxUpdate) -> Updated {
     let SandboxUpdate {
         expire_time,
         ttl: _,
@@ -263,15 +269,14 @@ pub(super) fn updated(update: &SandboxUpdate) -> (Vec<String>, v1::Sandbox) {
         }
         changed.extend(envs.secrets.is_some().then(|| "secret_env_names".to_owned()));
     }
-    (changed, values)
+    Updated { changed, values }
 }
 
 fn names(secrets: Option<&TextMap>) -> Vec<String> {
     secrets.into_iter().flat_map(TextMap::iter).map(|(name, _)| name.to_owned()).collect()
 }
 
-fn of_spec(id: &SandboxId, spec: &SandboxSpec, created: Timestamp) -> v1::Sandbox {
-    let (network, host_ports) = network::asked(&spec.template.network);
+fn from_spec(id: &SandboxId, spec: &SandboxSpec, created: Timestamp) -> v1::Sandbox {
     let lifecycle = &spec.lifecycle;
     v1::Sandbox {
         sandbox_id: id.to_string(),
@@ -290,8 +295,8 @@ fn of_spec(id: &SandboxId, spec: &SandboxSpec, created: Timestamp) -> v1::Sandbo
         agent_selector: (&spec.template.agent_selector).into(),
         mode: wire_mode(spec.mode).into(),
         request_id: spec.request_id.to_string(),
-        network,
-        host_ports,
+        network: network::requested_mode(&spec.template.network),
+        host_ports: network::requested_host_ports(&spec.template.network),
         readiness: lifecycle.readiness.as_deref().map(wire_probe),
         start_timeout: lifecycle.start_timeout.map(duration),
         termination_grace: lifecycle.termination_grace.map(duration),
@@ -313,7 +318,7 @@ fn of_spec(id: &SandboxId, spec: &SandboxSpec, created: Timestamp) -> v1::Sandbo
             .map(|mount| volume::mount(mount, &spec.name.namespace))
             .collect(),
         options: wire_options(spec.template.options()),
-        image_digest: sandkeeper_control_leader::wire::image_digest(&spec.template),
+        image_digest: sandkeeper_control_wire::image_digest(&spec.template),
         phase: 0,
         agent_id: String::new(),
         generation: 0,

@@ -1,19 +1,20 @@
 //! The optional behaviour of a sandbox: init, setuid, egress, idle policy and expiry policy.
 
-use sandkeeper_control_leader::wire::{NANOS_PER_SECOND, duration};
+use sandkeeper_control_wire::duration;
 use sandkeeper_proto::v1;
 use sandkeeper_statemachine::{
     EgressChange, ExpiryPolicy, HostMount, IdleAction, IdlePolicy, ImageMount, SandboxOptions,
 };
+use sandkeeper_vocabulary::nanos::SECOND;
 
 use super::lifecycle::{nanos_of, time};
 use crate::services::convert::{Fields, egress};
 
 /// The `resume_ttl` of a request that has no `ttl` either.
-const DEFAULT_RESUME_TTL: i64 = 300 * NANOS_PER_SECOND;
+const DEFAULT_RESUME_TTL: i64 = 300 * SECOND;
 
 /// Decodes the options of a create.
-pub(in crate::services::convert) fn of_create(
+pub(in crate::services::convert) fn from_create(
     fields: &mut Fields,
     wire: &v1::CreateSandboxRequest,
 ) -> SandboxOptions {
@@ -95,11 +96,11 @@ pub(in crate::services::convert) fn expiry_policy(
 }
 
 /// Decodes a list of mounts. None: it is empty.
-fn mounts<M>(
+fn mounts<M, E: Into<String>>(
     fields: &mut Fields,
     field: &str,
     wire: &[String],
-    parse: fn(&str) -> Result<M, String>,
+    parse: fn(&str) -> Result<M, E>,
 ) -> Option<Vec<M>> {
     let parse = |text: &String| parse(text).map_err(|why| fields.refuse(field, why)).ok();
     Some(wire.iter().filter_map(parse).collect::<Vec<_>>()).filter(|all| !all.is_empty())

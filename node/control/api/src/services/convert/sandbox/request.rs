@@ -38,15 +38,15 @@ pub(crate) fn update(
     );
     let mut labels = Some(wire.labels.into());
     let is_masked = |field: &str| paths.iter().any(|path| path == field);
-    let mut envs = EnvChange::default();
+    let mut env_change = EnvChange::default();
     if is_masked("secret_envs") {
-        envs.secrets = create::sealed(&mut fields, wire.secret_envs);
+        env_change.secrets = create::sealed(&mut fields, wire.secret_envs);
     }
     if is_masked("envs") {
-        envs.set = wire.envs.into();
-        envs.unset = wire.unset_envs.into_iter().map(Into::into).collect();
+        env_change.set = wire.envs.into();
+        env_change.unset = wire.unset_envs.into_iter().map(Into::into).collect();
     }
-    let mut envs = Some(Box::new(envs));
+    let mut envs = Some(Box::new(env_change));
     let new_options = wire.options.unwrap_or_default();
     if ["egress", "egress_deny", "egress_headers"].into_iter().any(is_masked) {
         update.egress = Some(Box::new(EgressChange {
@@ -278,16 +278,22 @@ fn finish(
     Ok(Request { actor, id: Some(id), command })
 }
 
+/// A decoded `WaitSandboxRequest`.
+pub(crate) struct Wait {
+    pub sandbox: SandboxRef,
+    pub phases: Vec<v1::Phase>,
+}
+
 /// Decodes a wait.
 ///
 /// # Errors
 /// Every violation.
-pub(crate) fn wait(wire: &v1::WaitSandboxRequest) -> Result<(SandboxRef, Vec<v1::Phase>), Rejection> {
+pub(crate) fn wait(wire: &v1::WaitSandboxRequest) -> Result<Wait, Rejection> {
     let mut fields = Fields::default();
     let wanted = sandbox_ref(&mut fields, wire.r#ref.as_ref());
     let phases = phases(&mut fields, &wire.phases);
     fields.require(!wire.phases.is_empty(), "phases", "must name at least one phase");
     fields.done()?;
     let wanted = wanted.ok_or_else(|| invalid("ref", "must name a sandbox"))?;
-    Ok((wanted, phases))
+    Ok(Wait { sandbox: wanted, phases })
 }

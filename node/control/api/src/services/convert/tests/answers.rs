@@ -143,11 +143,11 @@ fn a_filter_requires_every_set_field_to_match() {
 
 #[test]
 fn a_list_of_events_names_its_subject() {
-    assert!(Filter::of_list(None).is_err());
+    assert!(Filter::for_list(None).is_err());
     let types = v1::EventFilter { types: vec![v1::EventType::AgentLost.into()], ..Default::default() };
-    assert!(Filter::of_list(Some(&types)).is_err());
+    assert!(Filter::for_list(Some(&types)).is_err());
     let named = v1::EventFilter { name: "web".into(), ..Default::default() };
-    assert_eq!(Filter::of_list(Some(&named)).unwrap().namespace, Some(Label::default_name()));
+    assert_eq!(Filter::for_list(Some(&named)).unwrap().namespace, Some(Label::default_name()));
 }
 
 #[test]

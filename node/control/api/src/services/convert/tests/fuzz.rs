@@ -189,10 +189,10 @@ fn fuzz_read_requests() {
     ];
     let state = world().state;
     fuzz!("lists, filters and exec tasks", samples, |bytes: &[u8]| {
-        converts(bytes, |wire| list::Filter::read(&wire))
+        converts(bytes, |wire| list::Filter::decode(&wire))
             | converts(bytes, |wire| VolumeQuery::decode(&wire).map(|query| query.page(&state)))
             | converts(bytes, |wire| SnapshotQuery::decode(&wire).map(|query| query.page(&state)))
-            | converts(bytes, |wire| event::Filter::of_list(Some(&wire)))
+            | converts(bytes, |wire| event::Filter::for_list(Some(&wire)))
             | converts(bytes, |wire| sandbox_request::wait(&wire))
             | converts(bytes, |wire| exec::exec_task(Some(wire)))
     });
@@ -259,7 +259,7 @@ fn fuzz_image_names() {
 
 #[test]
 fn fuzz_error_messages() {
-    use sandkeeper_proto::text::{error_within, escape};
+    use sandkeeper_redaction::text::{error_within, escape};
 
     let samples = [
         "skt_0123456789abcdefghijkl at https://user:pass/word@a.test:1/",

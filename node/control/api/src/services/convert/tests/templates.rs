@@ -9,6 +9,7 @@ use sandkeeper_statemachine::{
 use test_lives::world::World;
 
 use super::{actor, cpu, one};
+use crate::services::convert::Page;
 use crate::services::convert::template::{self, TemplateQuery};
 use crate::services::testing::RETENTION;
 
@@ -83,7 +84,8 @@ fn pages(world: &World, namespace: &str, page_size: u32) -> Vec<Vec<v1::Template
         v1::ListTemplatesRequest { namespace: namespace.into(), page_size, ..Default::default() };
     let mut pages = Vec::new();
     loop {
-        let (page, token) = TemplateQuery::decode(&request).unwrap().page(&world.state, Timestamp(0));
+        let Page { items: page, next_token: token } =
+            TemplateQuery::decode(&request).unwrap().page(&world.state, Timestamp(0));
         pages.push(page);
         if token.is_empty() {
             return pages;

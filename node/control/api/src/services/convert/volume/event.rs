@@ -1,6 +1,6 @@
 //! Encodes events about volumes and volume snapshots.
 
-use sandkeeper_control_leader::wire::checkpoint;
+use sandkeeper_control_wire::checkpoint;
 use sandkeeper_proto::v1::{self, EventType};
 use sandkeeper_statemachine::{
     CheckpointChange, Event, EventKind, SnapshotEvent, VolumeEvent, VolumeSubject,
@@ -81,7 +81,9 @@ fn changed_volume(mut volume: v1::Volume, event: &VolumeEvent, wire: &mut v1::Ev
         VolumeEvent::FilesDiscarded => wire.changed.push("files_discarded".to_owned()),
         VolumeEvent::Emptied => wire.changed.push("emptied".to_owned()),
         VolumeEvent::HeadChanged(change) => {
-            (volume.last_checkpoint, volume.damage) = changed_checkpoint(change, wire)
+            wire.changed.push(changed_field(change));
+            volume.last_checkpoint = change.replacement().map(checkpoint);
+            volume.damage = remaining_damage(change);
         }
         VolumeEvent::Unpinned | VolumeEvent::PinBroken { .. } | VolumeEvent::Deleted => {}
     }
@@ -108,18 +110,21 @@ fn changed_snapshot(
             v1::VolumeSnapshot { checkpoint: Some(checkpoint(data)), ..snapshot }
         }
         SnapshotEvent::CheckpointChanged(change) => {
-            let (checkpoint, damage) = changed_checkpoint(change, wire);
-            v1::VolumeSnapshot { checkpoint, damage, ..snapshot }
+            wire.changed.push(changed_field(change));
+            v1::VolumeSnapshot {
+                checkpoint: change.replacement().map(checkpoint),
+                damage: remaining_damage(change),
+                ..snapshot
+            }
         }
         SnapshotEvent::Deleted => snapshot,
     }
 }
 
-/// The new checkpoint, and the damage that remains.
-fn changed_checkpoint(change: &CheckpointChange, wire: &mut v1::Event) -> (Option<v1::Checkpoint>, String) {
-    wire.changed.push(if change.replacement().is_some() { "checkpoint" } else { "damage" }.to_owned());
-    (
-        change.replacement().map(checkpoint),
-        change.damage().map(|damage| damage.reason.clone()).unwrap_or_default(),
-    )
+fn changed_field(change: &CheckpointChange) -> String {
+    if change.replacement().is_some() { "checkpoint" } else { "damage" }.to_owned()
+}
+
+fn remaining_damage(change: &CheckpointChange) -> String {
+    change.damage().map(|damage| damage.reason.clone()).unwrap_or_default()
 }

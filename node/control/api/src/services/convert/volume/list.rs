@@ -7,7 +7,7 @@ use sandkeeper_statemachine::{
 };
 
 use crate::services::convert::Fields;
-use crate::services::convert::paging::{DEFAULT_PAGE_SIZE, PageSizes, Paging};
+use crate::services::convert::paging::{DEFAULT_PAGE_SIZE, Page, PageSizes, Paging};
 
 /// An item takes less than 2 KiB.
 const PAGE_SIZES: PageSizes = PageSizes { default: DEFAULT_PAGE_SIZE, max: 1_000 };
@@ -32,8 +32,7 @@ impl VolumeQuery {
         fields.done().map(|()| Self { paging, agent, named_only: wire.named_only })
     }
 
-    /// The page, and the token of the next one.
-    pub(crate) fn page<'a>(&self, state: &'a State) -> (Vec<&'a Volume>, String) {
+    pub(crate) fn page<'a>(&self, state: &'a State) -> Page<&'a Volume> {
         let paging = &self.paging;
         let token = |last: &&Volume| format!("{}/{}", last.name, last.created.0);
         let in_namespace = |volume: &&Volume| paging.includes(&volume.name.namespace);
@@ -71,10 +70,10 @@ impl SnapshotQuery {
         fields.done().map(|()| Self { paging, name })
     }
 
-    /// The page, and the token of the next one.
-    pub(crate) fn page<'a>(&self, state: &'a State) -> (Vec<&'a VolumeSnapshot>, String) {
+    pub(crate) fn page<'a>(&self, state: &'a State) -> Page<&'a VolumeSnapshot> {
         if let Some(name) = self.exact_name().filter(|_| self.paging.after.is_none()) {
-            return (state.volume_snapshot_named(&name).into_iter().collect(), String::new());
+            let items = state.volume_snapshot_named(&name).into_iter().collect();
+            return Page { items, next_token: String::new() };
         }
         let start = self.paging.start(|namespace, name| SnapshotName { namespace, name });
         let snapshots = state
@@ -120,10 +119,10 @@ mod tests {
     }
 
     /// Follows the tokens, and returns the names of all pages.
-    fn all_pages(page: impl Fn(String) -> (Vec<String>, String)) -> Vec<String> {
-        let (mut names, mut token) = page(String::new());
+    fn all_pages(page: impl Fn(String) -> Page<String>) -> Vec<String> {
+        let Page { items: mut names, next_token: mut token } = page(String::new());
         while !token.is_empty() {
-            let (more, next) = page(token);
+            let Page { items: more, next_token: next } = page(token);
             assert!(!more.is_empty(), "the last page must have no token");
             names.extend(more);
             token = next;
@@ -142,8 +141,7 @@ mod tests {
                 page_token,
                 ..Default::default()
             };
-            let (page, token) = VolumeQuery::decode(&wire).unwrap().page(&world.state);
-            (page.iter().map(|volume| volume.name.short()).collect(), token)
+            VolumeQuery::decode(&wire).unwrap().page(&world.state).map(|volume| volume.name.short())
         });
         assert_eq!(names, ["0", "z"]);
     }
@@ -162,8 +160,7 @@ mod tests {
                     page_token,
                     ..Default::default()
                 };
-                let (page, token) = VolumeQuery::decode(&wire).unwrap().page(&world.state);
-                (page.iter().map(|volume| volume.name.short()).collect(), token)
+                VolumeQuery::decode(&wire).unwrap().page(&world.state).map(|volume| volume.name.short())
             })
         };
         for size in 0..4 {
@@ -183,8 +180,10 @@ mod tests {
                 let name = name.into();
                 let wire =
                     v1::ListVolumeSnapshotsRequest { namespace, name, page_size: 1, page_token, read: None };
-                let (page, token) = SnapshotQuery::decode(&wire).unwrap().page(&world.state);
-                (page.iter().map(|snapshot| snapshot.name.to_string()).collect(), token)
+                SnapshotQuery::decode(&wire)
+                    .unwrap()
+                    .page(&world.state)
+                    .map(|snapshot| snapshot.name.to_string())
             })
         };
         assert_eq!(list("default", ""), ["default/0", "default/z"]);

@@ -4,7 +4,7 @@ pub(super) mod event;
 pub(crate) mod list;
 pub(crate) mod request;
 
-use sandkeeper_control_leader::wire::{checkpoint, stored, volume_kind};
+use sandkeeper_control_wire::{checkpoint, stored, volume_kind};
 use sandkeeper_proto::v1;
 use sandkeeper_statemachine::{
     Checkpoint, Label, Mount, SnapshotName, SnapshotOrigin, State, Volume, VolumeId, VolumeName,

@@ -156,7 +156,7 @@ pub(crate) fn delete_snapshot(
 }
 
 /// Decodes the volumes of a create. `None` if it has none, so that older cluster versions accept it.
-pub(in crate::services::convert) fn of_create(
+pub(in crate::services::convert) fn from_create(
     fields: &mut Fields,
     wire: &v1::CreateSandboxRequest,
 ) -> Option<Box<VolumeRequests>> {

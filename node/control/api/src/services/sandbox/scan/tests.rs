@@ -23,7 +23,7 @@ fn filter(namespace: &str, selector: &str) -> Filter {
         selector: selector.into(),
         ..Default::default()
     };
-    Filter::read(&wire).unwrap()
+    Filter::decode(&wire).unwrap()
 }
 
 /// The ids on each page of a list by id.
@@ -31,7 +31,7 @@ async fn pages(state: &State, filter: &Filter, size: usize) -> Vec<Vec<String>> 
     let mut pages = Vec::new();
     let mut after = None;
     loop {
-        let (found, next) = by_id(state, filter, after, size).await;
+        let PageById { sandboxes: found, next } = by_id(state, filter, after, size).await;
         pages.push(found.into_iter().map(|sandbox| sandbox.sandbox_id).collect());
         after = next;
         if after.is_none() {
@@ -66,7 +66,7 @@ async fn a_page_is_bounded_by_bytes() {
     for index in 0..70 {
         world.create_large(&format!("sb-{index}"), 60 * 1024);
     }
-    let (found, last) = by_id(&world.state, &Filter::default(), None, 5000).await;
+    let PageById { sandboxes: found, next: last } = by_id(&world.state, &Filter::default(), None, 5000).await;
     assert!(last.is_some());
     let bytes: usize = found.iter().map(Message::encoded_len).sum();
     assert!((MAX_PAGE_BYTES..MAX_PAGE_BYTES + 100 * 1024).contains(&bytes), "{bytes}");
@@ -94,8 +94,9 @@ async fn the_recorded_start_and_template_take_precedence() {
             by_start: Some(v1::StartOrder { template: template.into(), since_micros, ..Default::default() }),
             ..Default::default()
         };
-        let order = crate::services::convert::list::start_order(&wire).unwrap().unwrap();
-        let (found, positions) = by_start(&world.state, &Filter::read(&wire).unwrap(), &order, 3).await;
+        let order = crate::services::convert::sandbox::list::start_order(&wire).unwrap().unwrap();
+        let PageByStart { sandboxes: found, positions } =
+            by_start(&world.state, &Filter::decode(&wire).unwrap(), &order, 3).await;
         assert_eq!(found.iter().map(|sandbox| sandbox.name.as_str()).collect::<Vec<_>>(), expected);
         assert_eq!((positions.start_micros.len(), positions.next), (expected.len(), None));
     }
@@ -138,7 +139,7 @@ async fn the_work_for_a_page_is_bounded_in_a_large_cluster() {
 
 fn usual_filters_examine_only_their_matches(state: &State) {
     let listing = state.listing();
-    let of = |wire| Filter::read(&wire).unwrap();
+    let of = |wire| Filter::decode(&wire).unwrap();
     let labels = BTreeMap::from([("team".into(), "web".into()), ("rare".into(), "yes".into())]);
     for (filter, count) in [
         (filter("small", ""), 10),
@@ -163,12 +164,12 @@ async fn a_scan_by_id_continues_without_naming_foreign_sandboxes(state: &State) 
     assert_eq!((pages.len(), pages.concat()), (2, matching(state, &filter)));
     let mut neutral = 0;
     for first in state.sandboxes().take(40) {
-        let next = by_id(state, &filter, Some(first.id.clone()), 100).await.1.unwrap();
+        let next = by_id(state, &filter, Some(first.id.clone()), 100).await.next.unwrap();
         match state.sandbox(&next) {
             Some(named) => assert_eq!(named.spec.name.namespace.as_str(), "large"),
             None => neutral += 1,
         }
-        let mut found = by_id(state, &filter, Some(next.clone()), 100).await.0.into_iter();
+        let mut found = by_id(state, &filter, Some(next.clone()), 100).await.sandboxes.into_iter();
         let mut rest = state.sandboxes_after(Some(&next)).filter(|sandbox| filter.matches(sandbox));
         assert_eq!(found.next().map(|it| it.sandbox_id), rest.next().map(|it| it.id.to_string()));
     }
@@ -178,11 +179,11 @@ async fn a_scan_by_id_continues_without_naming_foreign_sandboxes(state: &State) 
 async fn a_scan_by_start_continues(state: &State) {
     let filter = filter("large", "rare");
     let mut order = StartOrder::default();
-    let (first, positions) = by_start(state, &filter, &order, 100).await;
+    let PageByStart { sandboxes: first, positions } = by_start(state, &filter, &order, 100).await;
     let next = positions.next.unwrap();
     order.after =
         Some(StartPosition { start_micros: next.start_micros, id: next.sandbox_id.parse().unwrap() });
-    let (second, positions) = by_start(state, &filter, &order, 100).await;
+    let PageByStart { sandboxes: second, positions } = by_start(state, &filter, &order, 100).await;
     assert_eq!(positions.next, None);
     let mut ids: Vec<_> = first.into_iter().chain(second).map(|sandbox| sandbox.sandbox_id).collect();
     ids.sort();
