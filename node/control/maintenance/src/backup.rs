@@ -102,7 +102,7 @@ pub struct RestoredInfo {
 /// # Errors
 /// If anything is wrong with it.
 pub fn verify(path: &Path) -> Result<BackupInfo, BackupError> {
-    let (file, state) = read(path)?;
+    let Backup { file, state } = read(path)?;
     Ok(info(&file, &state))
 }
 
@@ -118,22 +118,23 @@ pub fn restore(
     now_nanos: i64,
 ) -> Result<RestoredInfo, BackupError> {
     // A pipe can be read only once, so check the directory first. Check it again because reading can take minutes.
-    is_empty_directory(data_dir)?;
-    let (file, state) = read(path)?;
+    require_empty(data_dir)?;
+    let Backup { file, state } = read(path)?;
     let backup = info(&file, &state);
-    let existed = is_empty_directory(data_dir)?;
+    let existed = require_empty(data_dir)?;
     let cluster_id = Uuid::new_v4();
-    let (_, state) = going_on_as(state, cluster_id, Timestamp(now_nanos), FIRST_TERM)?;
+    let restored = with_new_cluster_id(state, cluster_id, Timestamp(now_nanos), FIRST_TERM)?;
     let node_id = rand::random_range(1..=u64::MAX);
     // If locking fails, another process owns the directory, so nothing may be removed.
     let lock = DataDirLock::acquire(data_dir)?;
-    let made = make(data_dir, node_id, name, cluster_id, state, file.id().index + 1)
+    let written = write_data_dir(data_dir, node_id, name, cluster_id, restored.state, file.id().index + 1)
         .and_then(|()| Ok(give_to_owner(data_dir)?));
-    if let Err(error) = made {
+    if let Err(error) = written {
         if existed {
-            empty(data_dir)
+            remove_contents(data_dir);
         } else {
-            drop(fs::remove_dir_all(data_dir))
+            // Leftovers have no identity, so no node uses them.
+            let _ = fs::remove_dir_all(data_dir);
         }
         return Err(error);
     }
@@ -141,7 +142,13 @@ pub fn restore(
     Ok(RestoredInfo { backup, cluster_id: cluster_id.to_string(), node_id })
 }
 
-pub(crate) fn read(path: &Path) -> Result<(SnapshotFile, State), BackupError> {
+/// A verified backup file, and the state in it.
+pub(crate) struct Backup {
+    pub file: SnapshotFile,
+    pub state: State,
+}
+
+pub(crate) fn read(path: &Path) -> Result<Backup, BackupError> {
     let name = source::name(path);
     // The advice for a node with a damaged file does not apply to a backup.
     let unusable = |error: io::Error| {
@@ -151,7 +158,7 @@ pub(crate) fn read(path: &Path) -> Result<(SnapshotFile, State), BackupError> {
     let file = source::open(path).map_err(unusable)?;
     let file = SnapshotFile::from_file(file, name).map_err(|error| unusable(error.into()))?;
     let (_, state) = load(&file).map_err(unusable)?;
-    Ok((file, state))
+    Ok(Backup { file, state })
 }
 
 pub(crate) fn info(file: &SnapshotFile, state: &State) -> BackupInfo {
@@ -168,12 +175,14 @@ pub(crate) fn info(file: &SnapshotFile, state: &State) -> BackupInfo {
     }
 }
 
-/// Whether the directory exists. Fails if it is not empty.
-fn is_empty_directory(data_dir: &Path) -> Result<bool, BackupError> {
+/// Fails if the directory is not empty. Returns whether it exists.
+fn require_empty(data_dir: &Path) -> Result<bool, BackupError> {
     match fs::read_dir(data_dir) {
         Ok(entries) => {
-            let is_empty = !entries.flatten().any(|entry| is_data(&entry));
-            is_empty.then_some(true).ok_or_else(|| BackupError::NotEmpty(data_dir.to_owned()))
+            if entries.flatten().any(|entry| is_data(&entry)) {
+                return Err(BackupError::NotEmpty(data_dir.to_owned()));
+            }
+            Ok(true)
         }
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
         Err(error) => Err(error.into()),
@@ -195,11 +204,11 @@ pub(crate) fn give_to_owner(data_dir: &Path) -> io::Result<()> {
             if !is_data(&entry) {
                 continue;
             }
-            let made = entry.metadata()?;
-            if (made.uid(), made.gid()) != (owner.uid(), owner.gid()) {
+            let metadata = entry.metadata()?;
+            if (metadata.uid(), metadata.gid()) != (owner.uid(), owner.gid()) {
                 lchown(entry.path(), Some(owner.uid()), Some(owner.gid()))?;
             }
-            if made.is_dir() {
+            if metadata.is_dir() {
                 directories.push(entry.path());
             }
         }
@@ -207,24 +216,30 @@ pub(crate) fn give_to_owner(data_dir: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// The entries that give a state a new cluster ID, and the state after them. Every agent is LOST until it joins the new
-/// cluster, so that nothing is placed on it.
-pub(crate) fn going_on_as(
+/// The entries that give a state a new cluster ID, and the state after them.
+pub(crate) struct Restored {
+    pub entries: Vec<Entry>,
+    pub state: State,
+}
+
+/// Gives a state a new cluster ID. Every agent is LOST until it joins the new cluster, so that nothing is placed on it.
+pub(crate) fn with_new_cluster_id(
     state: State,
     cluster_id: Uuid,
     now: Timestamp,
     term: Term,
-) -> Result<(Vec<Entry>, State), BackupError> {
+) -> Result<Restored, BackupError> {
     let mut commands =
         vec![(Actor::Client("cluster restore".into()), Command::RestoreCluster { cluster_id })];
     commands.extend(state.agents().filter(|agent| agent.status == AgentStatus::Ready).map(|agent| {
-        let (agent, incarnation) = (agent.spec.agent_id.clone(), agent.spec.incarnation);
-        (Actor::Leader, Command::LoseAgent { agent, incarnation })
+        let spec = &agent.spec;
+        (Actor::Leader, Command::LoseAgent { agent: spec.agent_id.clone(), incarnation: spec.incarnation })
     }));
     let now = state.resumed_time(now);
     let mut entries = Vec::new();
     let mut draft = Draft::new(state, now);
     for (actor, command) in commands {
+        // A large fleet needs several entries.
         if draft.is_full() {
             let (entry, state) = draft.seal(term);
             entries.push(entry);
@@ -237,7 +252,7 @@ pub(crate) fn going_on_as(
     }
     let (entry, state) = draft.seal(term);
     entries.push(entry);
-    Ok((entries, state))
+    Ok(Restored { entries, state })
 }
 
 /// The membership of a new cluster. The node reports its addresses when it starts.
@@ -257,7 +272,7 @@ impl DecisionContext for RestoreContext {
 }
 
 /// Writes the identity last, because a directory without one belongs to no node.
-fn make(
+fn write_data_dir(
     data_dir: &Path,
     node_id: NodeId,
     name: &str,
@@ -288,9 +303,9 @@ fn make(
 
 /// Empties the directory, and keeps it with its owner. Best effort: leftovers have no identity, so no node
 /// uses them.
-fn empty(data_dir: &Path) {
-    for made in fs::read_dir(data_dir).into_iter().flatten().flatten().filter(is_data) {
-        let path = made.path();
+fn remove_contents(data_dir: &Path) {
+    for entry in fs::read_dir(data_dir).into_iter().flatten().flatten().filter(is_data) {
+        let path = entry.path();
         let removed = if path.is_dir() { fs::remove_dir_all(&path) } else { fs::remove_file(&path) };
         if let Err(error) = removed {
             tracing::warn!(path = %path.display(), %error, "cannot remove the files of an unfinished restore");

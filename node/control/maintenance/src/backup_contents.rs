@@ -9,7 +9,7 @@ use sandkeeper_control_log::storage::identity::NodeIdentity;
 use sandkeeper_control_log::storage::snapshot::SnapshotStore;
 use sandkeeper_statemachine::{Protection, State};
 
-use crate::backup::{BackupError, BackupInfo, info, read};
+use crate::backup::{Backup, BackupError, BackupInfo, info, read};
 
 /// A verified backup.
 #[derive(Clone, Debug)]
@@ -26,21 +26,32 @@ pub struct Contents {
     key_ids: BTreeSet<String>,
 }
 
+/// Why a text is not a `secrets.key`.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub struct KeyFileError(String);
+
+impl KeyFileError {
+    fn new(why: impl Into<String>) -> Self {
+        Self(why.into())
+    }
+}
+
 impl Contents {
     /// This text of a `secrets.key`, with the backup's escrowed keys that one of the roots' private keys opens.
     ///
     /// # Errors
     /// If the text is not a key file.
-    pub fn with_escrowed_keys(&self, key_file: &str, root_keys: &[String]) -> Result<String, String> {
-        escrow::withdraw(key_file, &self.protection, root_keys)
+    pub fn with_escrowed_keys(&self, key_file: &str, root_keys: &[String]) -> Result<String, KeyFileError> {
+        escrow::withdraw(key_file, &self.protection, root_keys).map_err(KeyFileError::new)
     }
 
     /// The ids of the keys that it needs, and that this text of a `secrets.key` lacks.
     ///
     /// # Errors
     /// If the text is not a key file.
-    pub fn missing_keys(&self, key_file: &str) -> Result<Vec<String>, String> {
-        let keys: Keys = key_file.parse()?;
+    pub fn missing_keys(&self, key_file: &str) -> Result<Vec<String>, KeyFileError> {
+        let keys: Keys = key_file.parse().map_err(KeyFileError::new)?;
         Ok(self.key_ids.iter().filter(|needed| keys.ids().all(|id| id != *needed)).cloned().collect())
     }
 }
@@ -50,7 +61,7 @@ impl Contents {
 /// # Errors
 /// If anything is wrong with the backup.
 pub fn examine(path: &Path) -> Result<Contents, BackupError> {
-    let (file, state) = read(path)?;
+    let Backup { file, state } = read(path)?;
     let membership = SnapshotHeader::read(&file)?.meta.last_membership;
     let servers = membership.nodes().map(|(_, member)| member.api_address.clone());
     Ok(Contents {
@@ -65,12 +76,23 @@ pub fn examine(path: &Path) -> Result<Contents, BackupError> {
     })
 }
 
-/// The node's name and the state of a data directory that [`crate::backup::restore`] has made. None if it is any other one, or
-/// if its node has written a snapshot since. Blocks.
+/// A data directory that [`crate::backup::restore`] has made.
+#[derive(Clone, Debug)]
+pub struct RestoredNode {
+    pub name: String,
+    pub contents: Contents,
+}
+
+/// [`restored_node`] as a pair.
+pub fn examine_restored(data_dir: &Path) -> Result<Option<(String, Contents)>, BackupError> {
+    Ok(restored_node(data_dir)?.map(|node| (node.name, node.contents)))
+}
+
+/// Reads a restored data directory. None if it is any other one, or if its node has written a snapshot since. Blocks.
 ///
 /// # Errors
 /// If the directory cannot be read.
-pub fn examine_restored(data_dir: &Path) -> Result<Option<(String, Contents)>, BackupError> {
+pub fn restored_node(data_dir: &Path) -> Result<Option<RestoredNode>, BackupError> {
     let snapshots = data_dir.join("snapshots");
     let Some(identity) = NodeIdentity::load(data_dir)?.filter(|_| snapshots.is_dir()) else {
         return Ok(None);
@@ -79,7 +101,7 @@ pub fn examine_restored(data_dir: &Path) -> Result<Option<(String, Contents)>, B
     let [only] = store.list()?[..] else { return Ok(None) };
     let contents = examine(store.open_snapshot(only)?.path())?;
     // A restored node records its address when it starts.
-    Ok(contents.servers.is_empty().then_some((identity.name, contents)))
+    Ok(contents.servers.is_empty().then_some(RestoredNode { name: identity.name, contents }))
 }
 
 fn key_ids(state: &State) -> BTreeSet<String> {

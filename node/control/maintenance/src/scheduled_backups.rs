@@ -6,24 +6,26 @@
 
 use std::error::Error;
 use std::sync::Arc;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime};
 
 use parking_lot::Mutex;
 use sandkeeper_async::{Backoff, try_blocking};
 use sandkeeper_control_api::services::Api;
 use sandkeeper_control_consensus::clock::{Clocks, LeaderClock};
-use sandkeeper_control_consensus::config::BackupSchedule;
-use sandkeeper_control_consensus::metrics::Metrics;
 use sandkeeper_control_consensus::raft::snapshots::SnapshotHeader;
 use sandkeeper_control_consensus::raft::{RaftNode, while_leading};
 use sandkeeper_control_consensus::replica::View;
 use sandkeeper_control_leader::commands::Commands;
 use sandkeeper_control_log::storage::describe;
+use sandkeeper_control_metrics::Metrics;
+use sandkeeper_control_settings::BackupSchedule;
 use sandkeeper_statemachine::{
     Actor, BACKUPS_SINCE, BackupChange, BackupSettings, Command, Request, Revision, StoredBackup, Term,
     Timestamp,
 };
 use sandkeeper_store::{BackupId, BackupStore};
+use sandkeeper_system::unix_time;
+use sandkeeper_vocabulary::nanos::SECOND;
 use tokio::sync::OnceCell;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
@@ -43,7 +45,7 @@ const REVOCATION_DELAY: Duration = Duration::from_secs(2);
 /// Backups for revocations take at most this share of the time, which matters with a large state.
 const REVOCATION_SHARE: u32 = 10;
 
-type Failure = Box<dyn Error + Send + Sync>;
+type BoxError = Box<dyn Error + Send + Sync>;
 
 /// Takes backups while this node leads.
 pub struct ScheduledBackups {
@@ -146,7 +148,7 @@ impl ScheduledBackups {
     /// The real time that the voters agree on.
     fn time_of(&self, clock: &LeaderClock) -> SystemTime {
         let now = self.raft.replica().look(|view| view.state.timeline().real_time(clock.now()));
-        UNIX_EPOCH + Duration::from_nanos(u64::try_from(now.0).unwrap_or(0))
+        unix_time::from_nanos(now.0)
     }
 
     /// Returns soon after the state has a revocation that is later than `revision`.
@@ -167,7 +169,7 @@ impl ScheduledBackups {
         run: &Run,
         cluster: Uuid,
         clock: &LeaderClock,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), BoxError> {
         let BackupSchedule { store: url, interval, keep, .. } = &run.schedule;
         // A directory is created only once, so that a share that is unmounted later causes an error.
         let open = || async {
@@ -178,8 +180,8 @@ impl ScheduledBackups {
         let local_to = store.is_on_local_disk().await?.then(|| self.node_name());
         // The name of a backup has whole seconds.
         let stored = |time: SystemTime| {
-            let seconds = time.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs().cast_signed();
-            let time = Timestamp(seconds * 1_000_000_000);
+            let seconds = unix_time::since_epoch(time).as_secs().cast_signed();
+            let time = Timestamp(seconds * SECOND);
             let time = self.raft.replica().look(|view| view.state.timeline().cluster_time(time));
             BackupChange::Stored(StoredBackup::new(time, local_to.clone()))
         };
@@ -253,7 +255,7 @@ mod tests {
         let mut kept = Vec::new();
         for minute in 0..600 {
             let new = BackupId {
-                time: UNIX_EPOCH + Duration::from_mins(minute),
+                time: SystemTime::UNIX_EPOCH + Duration::from_mins(minute),
                 revision: minute,
                 cluster: Uuid::nil(),
             };

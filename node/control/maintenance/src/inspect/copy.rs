@@ -19,12 +19,25 @@ const SNAPSHOTS: &str = "snapshots";
 const DATABASE_PREFIX: &str = "log-";
 /// The number of databases that are always copied: the newest one that is not rebuilt from the journal, and the one
 /// before it. In older formats, the newest is empty if the node was killed right after creating it.
-const ALWAYS: usize = 2;
+const ALWAYS_COPIED: usize = 2;
 
 /// The copy. Dropping it removes it.
 pub(super) struct Copy {
     directory: TempDir,
     data_dir: PathBuf,
+}
+
+/// How messages name the copy and the data directory.
+pub(super) struct Paths {
+    pub copy: String,
+    pub data_dir: String,
+}
+
+impl Paths {
+    /// Makes a message name the original files instead of their copies.
+    pub(super) fn in_place(&self, message: &str) -> String {
+        message.replace(&self.copy, &self.data_dir)
+    }
 }
 
 impl Copy {
@@ -56,11 +69,11 @@ impl Copy {
         Ok(SnapshotStore::open(&to)?)
     }
 
-    /// Copies the databases needed to read the entries after `behind` (`None`: all entries). The others become empty
+    /// Copies the databases needed to read the entries after `applied` (`None`: all entries). The others become empty
     /// directories, because the log store opens only the databases that it reads.
     pub(super) fn log(
         &self,
-        behind: Option<u64>,
+        applied: Option<u64>,
         cancel: &CancellationToken,
     ) -> Result<PathBuf, InspectError> {
         let from = self.data_dir.join(LOG);
@@ -79,14 +92,16 @@ impl Copy {
             }
         }
         databases.sort_unstable();
+        // A start rebuilds the later databases from the journal.
         if let Some(begins) = journal_begins(&from) {
             databases.retain(|(first, _)| *first < begins);
         }
-        for (place, (_, path)) in databases.iter().enumerate() {
+        for (position, (_, path)) in databases.iter().enumerate() {
             let target = to.join(path.file_name().unwrap_or_default());
-            let next = databases.get(place + 1).map(|(first, _)| *first);
-            let over = behind.zip(next).is_some_and(|(behind, next)| next <= behind.saturating_add(1));
-            if over && place + ALWAYS < databases.len() {
+            let next = databases.get(position + 1).map(|(first, _)| *first);
+            let is_unneeded =
+                applied.zip(next).is_some_and(|(applied, next)| next <= applied.saturating_add(1));
+            if is_unneeded && position + ALWAYS_COPIED < databases.len() {
                 fs::create_dir(&target).map_err(|source| failed(path, &target, source))?;
             } else {
                 copy_directory(path, &target, cancel)?;
@@ -124,9 +139,11 @@ impl Copy {
         }
     }
 
-    /// How messages name the copy, and the data directory.
-    pub(super) fn paths(&self) -> (String, String) {
-        (self.directory.path().display().to_string(), self.data_dir.display().to_string())
+    pub(super) fn paths(&self) -> Paths {
+        Paths {
+            copy: self.directory.path().display().to_string(),
+            data_dir: self.data_dir.display().to_string(),
+        }
     }
 
     fn storage_in_place(&self, error: StorageError) -> StorageError {

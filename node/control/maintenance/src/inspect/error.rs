@@ -1,5 +1,6 @@
 //! Why a data directory can't be inspected.
 
+use std::any::Any;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
@@ -153,9 +154,12 @@ pub(super) fn no_identity(dir: &Path) -> InspectError {
 pub(super) fn panicked(error: JoinError) -> InspectError {
     let text = error.to_string();
     let Ok(panic) = error.try_into_panic() else { return InspectError::Failed(text) };
-    let message = panic.downcast_ref::<String>().map(String::as_str);
-    let message = message.or_else(|| panic.downcast_ref::<&str>().copied());
-    InspectError::Failed(message.unwrap_or("it panicked").to_owned())
+    InspectError::Failed(panic_message(&*panic))
+}
+
+pub(super) fn panic_message(panic: &(dyn Any + Send)) -> String {
+    let formatted = panic.downcast_ref::<String>().map(String::as_str);
+    formatted.or_else(|| panic.downcast_ref::<&str>().copied()).unwrap_or("it panicked").to_owned()
 }
 
 /// Converts the `io::Error` of openraft's store trait. The data requested through it is already in memory.

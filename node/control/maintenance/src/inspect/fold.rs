@@ -3,6 +3,7 @@
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use openraft::EntryPayload;
+use sandkeeper_control_consensus::raft::snapshots::SnapshotHeader;
 use sandkeeper_control_log::raft_types::{LogEntry, LogId, StoredMembership};
 use sandkeeper_control_log::storage::log::LogReader;
 use sandkeeper_statemachine::{Entry, Revision, State};
@@ -25,13 +26,27 @@ pub(super) struct Folded {
 }
 
 impl Folded {
+    /// The state before the first entry.
+    pub(super) fn empty() -> Self {
+        Self { state: State::new(), applied: None, membership: StoredMembership::default(), whole: true }
+    }
+
+    pub(super) fn from_snapshot(header: &SnapshotHeader, state: State) -> Self {
+        Self {
+            state,
+            applied: header.meta.last_log_id,
+            membership: header.meta.last_membership.clone(),
+            whole: true,
+        }
+    }
+
     /// The index of the entry that comes next.
     pub(super) fn next_index(&self) -> u64 {
         self.applied.map_or(0, |id| id.index() + 1)
     }
 
     /// Applies the next entry, or its events up to `at`.
-    pub(super) fn take(&mut self, log_entry: &LogEntry, at: Option<Revision>) -> Result<(), InspectError> {
+    pub(super) fn apply(&mut self, log_entry: &LogEntry, at: Option<Revision>) -> Result<(), InspectError> {
         let id = log_entry.log_id;
         let reached = self.state.revision();
         let index = id.index();
@@ -50,11 +65,8 @@ impl Folded {
                 let entry = part.as_ref().unwrap_or(&entry);
                 let state = &mut self.state;
                 // `apply` panics on an impossible event. Here that only means that the history cannot be shown.
-                catch_unwind(AssertUnwindSafe(|| state.apply(entry, term))).map_err(|panic| {
-                    let text = panic.downcast_ref::<String>().map(String::as_str);
-                    let text = text.or_else(|| panic.downcast_ref::<&str>().copied());
-                    corrupt(text.unwrap_or("it panicked").to_owned())
-                })?;
+                catch_unwind(AssertUnwindSafe(|| state.apply(entry, term)))
+                    .map_err(|panic| corrupt(error::panic_message(&*panic)))?;
             }
         }
         self.applied = Some(id);
@@ -95,7 +107,7 @@ pub(super) async fn fold(
             if entry.log_id.index() > committed || reached(&folded.state) {
                 break;
             }
-            folded.take(entry, at)?;
+            folded.apply(entry, at)?;
         }
         yield_now().await;
     }

@@ -153,16 +153,17 @@ async fn read(
     let reader = store.reader();
     let log = examine(store, &reader, snapshots.newest()).await?;
     let oldest = snapshots.oldest_with_log(log.last_index.map(|_| reader.first_index()));
-    if let (Some(at), Some(oldest)) = (at, oldest)
+    if let Some(at) = at
+        && let Some(oldest) = oldest
         && at < oldest
         && at != base.state.revision()
     {
         return Err(InspectError::TooOld { at, oldest });
     }
-    let begun = base.next_index();
-    let behind = log.committed_index.is_some_and(|committed| committed >= begun);
-    if behind && begun < reader.first_index() && at != Some(base.state.revision()) {
-        return Err(snapshots.gap(begun, reader.first_index()));
+    let next = base.next_index();
+    let needs_log = log.committed_index.is_some_and(|committed| committed >= next);
+    if needs_log && next < reader.first_index() && at != Some(base.state.revision()) {
+        return Err(snapshots.gap(next, reader.first_index()));
     }
     let folded = fold::fold(&reader, base, log.committed_index, at, cancel).await?;
     let revision = folded.state.revision();
@@ -186,13 +187,13 @@ async fn read(
 async fn examine(
     store: &mut LogStore,
     reader: &LogReader,
-    newest: Option<(SnapshotId, Revision)>,
+    newest: Option<SnapshotId>,
 ) -> Result<InspectedLog, InspectError> {
     let failed = |error| error::log_state(&error);
     let purged = store.get_log_state().await.map_err(failed)?.last_purged_log_id;
     let vote = reader.clone().read_vote().await.map_err(failed)?;
     let saved = store.read_committed().await.map_err(failed)?.map(|id| id.index());
-    let newest = newest.map(|(id, _)| id);
+
     let committed_index = match newest {
         Some(id) if saved < Some(id.index) && has_logged(reader, id).await? => Some(id.index),
         _ => saved,
@@ -222,7 +223,7 @@ async fn has_logged(log: &LogReader, id: SnapshotId) -> Result<bool, InspectErro
 fn finish(mut identity: NodeIdentity, snapshots: Snapshots, folded: Folded, read: &ReadLog) -> Inspection {
     // The history of a recovered cluster begins under the old cluster's ID.
     let is_history = snapshots.end().is_some_and(|end| folded.next_index() < end);
-    let (snapshots, mut problems) = snapshots.finish();
+    let mut problems = snapshots.problems;
     let cluster_id = folded.state.cluster().map(|cluster| cluster.id.to_string());
     match (&identity.cluster_id, cluster_id) {
         (Some(known), Some(found)) if *known != found && !is_history => problems.push(format!(
@@ -238,7 +239,7 @@ fn finish(mut identity: NodeIdentity, snapshots: Snapshots, folded: Folded, read
         members: responses::members(&folded.membership),
         state: folded.state,
         log: read.log,
-        snapshots,
+        snapshots: snapshots.found,
         oldest: read.oldest,
         problems,
     }

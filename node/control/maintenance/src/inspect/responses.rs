@@ -21,9 +21,10 @@ impl Inspection {
     /// The sandboxes of one or all namespaces, as `ListSandboxes` returns them, on one page and ordered by namespace and name. A
     /// name appears twice while a terminating sandbox has a successor.
     pub fn list_sandboxes(&self, namespace: Option<&str>) -> v1::ListSandboxesResponse {
-        let sandboxes = self.state.sandboxes().filter(|one| is_in(namespace, &one.spec.name.namespace));
+        let sandboxes =
+            self.state.sandboxes().filter(|sandbox| is_in(namespace, &sandbox.spec.name.namespace));
         let mut sandboxes: Vec<_> =
-            sandboxes.map(|one| convert::sandbox::sandbox(one, &self.state)).collect();
+            sandboxes.map(|sandbox| convert::sandbox::sandbox(sandbox, &self.state)).collect();
         sandboxes.sort_by(|a, b| {
             (&a.namespace, &a.name, a.create_timestamp).cmp(&(&b.namespace, &b.name, b.create_timestamp))
         });
@@ -39,7 +40,8 @@ impl Inspection {
 
     /// The volume snapshots of one or all namespaces, as `ListVolumeSnapshots` returns them, on one page.
     pub fn list_volume_snapshots(&self, namespace: Option<&str>) -> v1::ListVolumeSnapshotsResponse {
-        let snapshots = self.state.volume_snapshots().filter(|one| is_in(namespace, &one.name.namespace));
+        let snapshots =
+            self.state.volume_snapshots().filter(|snapshot| is_in(namespace, &snapshot.name.namespace));
         let snapshots = snapshots.map(convert::volume::snapshot).collect();
         v1::ListVolumeSnapshotsResponse {
             header: Some(self.header()),

@@ -1,25 +1,24 @@
 //! The snapshots of a data directory, and the starting state for replay.
 
 use sandkeeper_control_consensus::raft::snapshots::{SnapshotHeader, load};
-use sandkeeper_control_log::raft_types::StoredMembership;
 use sandkeeper_control_log::storage::snapshot::{SnapshotFile, SnapshotId};
 use sandkeeper_control_log::storage::{StorageError, describe};
-use sandkeeper_statemachine::{Revision, State};
+use sandkeeper_statemachine::Revision;
 use tokio_util::sync::CancellationToken;
 
-use super::copy::Copy;
+use super::copy::{Copy, Paths};
 use super::fold::Folded;
 use super::{InspectError, InspectedSnapshot};
 
 /// The snapshots found in a data directory.
 pub(super) struct Snapshots {
     /// Newest first.
-    found: Vec<InspectedSnapshot>,
+    pub found: Vec<InspectedSnapshot>,
     /// The files that can be opened, with their indexes in `found`.
     files: Vec<(usize, SnapshotFile)>,
     /// The problems found, with paths in the data directory.
-    problems: Vec<String>,
-    copy_path: (String, String),
+    pub problems: Vec<String>,
+    paths: Paths,
 }
 
 impl Snapshots {
@@ -27,34 +26,33 @@ impl Snapshots {
     pub(super) fn list(copy: &Copy) -> Result<Self, InspectError> {
         let store = copy.snapshots()?;
         let mut snapshots =
-            Self { found: Vec::new(), files: Vec::new(), problems: Vec::new(), copy_path: copy.paths() };
-        for (place, id) in store.list()?.into_iter().enumerate() {
+            Self { found: Vec::new(), files: Vec::new(), problems: Vec::new(), paths: copy.paths() };
+        for (position, id) in store.list()?.into_iter().enumerate() {
             snapshots.found.push(InspectedSnapshot { id, revision: None, bytes: 0, problem: None });
             let file = match store.open_snapshot(id) {
                 Ok(file) => file,
                 Err(corrupt @ StorageError::CorruptFile { .. }) => {
-                    snapshots.report(place, &describe(&corrupt));
+                    snapshots.report(position, &describe(&corrupt));
                     continue;
                 }
                 Err(other) => return Err(other.into()),
             };
-            snapshots.found[place].bytes = file.length();
+            snapshots.found[position].bytes = file.length();
             match SnapshotHeader::read(&file) {
                 Ok(header) => {
-                    snapshots.found[place].revision = Some(header.revision);
-                    snapshots.files.push((place, file));
+                    snapshots.found[position].revision = Some(header.revision);
+                    snapshots.files.push((position, file));
                 }
-                Err(error) => snapshots.report(place, &error.to_string()),
+                Err(error) => snapshots.report(position, &error.to_string()),
             }
         }
         Ok(snapshots)
     }
 
-    fn report(&mut self, place: usize, problem: &str) {
-        let (from, to) = &self.copy_path;
-        let problem = problem.replace(from, to);
-        self.found[place].problem = Some(problem.clone());
-        self.found[place].revision = None;
+    fn report(&mut self, position: usize, problem: &str) {
+        let problem = self.paths.in_place(problem);
+        self.found[position].problem = Some(problem.clone());
+        self.found[position].revision = None;
         self.problems.push(problem);
     }
 
@@ -65,30 +63,24 @@ impl Snapshots {
         cancel: &CancellationToken,
     ) -> Result<Folded, InspectError> {
         let due = |revision: Option<Revision>| revision.is_some_and(|found| at.is_none_or(|at| found <= at));
-        for (place, file) in std::mem::take(&mut self.files) {
+        for (position, file) in std::mem::take(&mut self.files) {
             if cancel.is_cancelled() {
                 return Err(InspectError::Cancelled);
             }
-            if !due(self.found[place].revision) {
+            if !due(self.found[position].revision) {
                 continue;
             }
             match load(&file) {
-                Ok((header, state)) => {
-                    let applied = header.meta.last_log_id;
-                    let membership = header.meta.last_membership;
-                    return Ok(Folded { state, applied, membership, whole: true });
-                }
-                Err(error) => self.report(place, &error.to_string()),
+                Ok((header, state)) => return Ok(Folded::from_snapshot(&header, state)),
+                Err(error) => self.report(position, &error.to_string()),
             }
         }
-        let state = State::new();
-        let membership = StoredMembership::default();
-        Ok(Folded { state, applied: None, membership, whole: true })
+        Ok(Folded::empty())
     }
 
     /// The newest snapshot that is not known to be corrupt.
-    pub(super) fn newest(&self) -> Option<(SnapshotId, Revision)> {
-        self.found.iter().find_map(|snapshot| Some((snapshot.id, snapshot.revision?)))
+    pub(super) fn newest(&self) -> Option<SnapshotId> {
+        self.found.iter().find(|snapshot| snapshot.revision.is_some()).map(|snapshot| snapshot.id)
     }
 
     /// The index after the newest snapshot's last entry, even if that snapshot is unreadable.
@@ -103,7 +95,7 @@ impl Snapshots {
             return Some(0);
         }
         let first_index = first_index.unwrap_or(u64::MAX);
-        let newest = self.newest().map(|(id, _)| id);
+        let newest = self.newest();
         let leads_on = |id: SnapshotId| first_index <= id.index + 1 || Some(id) == newest;
         self.found
             .iter()
@@ -115,10 +107,5 @@ impl Snapshots {
     /// The entries from `from` on, before `end`, are missing.
     pub(super) fn gap(&self, from: u64, end: u64) -> InspectError {
         InspectError::Gap { from, end, problems: self.problems.clone() }
-    }
-
-    /// What was found, and what was wrong with it.
-    pub(super) fn finish(self) -> (Vec<InspectedSnapshot>, Vec<String>) {
-        (self.found, self.problems)
     }
 }

@@ -6,9 +6,8 @@ use openraft::storage::RaftLogStorage as _;
 use sandkeeper_control_consensus::history::checkpoints::{Checkpoint, Checkpoints};
 use sandkeeper_control_consensus::raft::snapshots::load;
 use sandkeeper_control_consensus::replica::View;
-use sandkeeper_control_log::raft_types::{LogEntry, StoredMembership};
+use sandkeeper_control_log::raft_types::LogEntry;
 use sandkeeper_control_log::storage::log::{LogOptions, LogStore};
-use sandkeeper_statemachine::State;
 use tokio_util::sync::CancellationToken;
 
 use super::copy::Copy;
@@ -48,7 +47,7 @@ impl WholeLog {
         cancel: &CancellationToken,
     ) -> Result<Self, InspectError> {
         let reader = log.reader();
-        let snapshot = folded.applied.map(|id| (id.into(), folded.state.revision()));
+        let snapshot = folded.applied.map(Into::into);
         let mut bounds = examine(log, &reader, snapshot).await?;
         let from = folded.next_index();
         let end = reader.first_index();
@@ -56,13 +55,14 @@ impl WholeLog {
             return Err(InspectError::Gap { from, end, problems: Vec::new() });
         }
         let is_logged = match snapshot {
-            Some((id, _)) => has_logged(&reader, id).await?,
+            Some(id) => has_logged(&reader, id).await?,
             None => false,
         };
         let mut checkpoints = if is_logged { checkpoints } else { Checkpoints::default() };
         if is_logged {
             checkpoints.extend_back(reader.history_start().and_then(Checkpoint::from_start).as_slice());
         }
+        // The log continues the snapshot if it has the snapshot's last entry, or begins right after it.
         let has_history = is_logged || from == end;
         if !has_history {
             bounds.not_known_committed = 0;
@@ -89,7 +89,7 @@ impl WholeLog {
     /// Applies the next entry.
     pub(crate) fn apply(&mut self, entry: &LogEntry) -> Result<(), InspectError> {
         self.checkpoints.pass(self.position());
-        self.folded.take(entry, None)
+        self.folded.apply(entry, None)
     }
 
     /// The state, the last entry and the membership.
@@ -112,15 +112,12 @@ impl WholeLog {
 fn newest_snapshot(copy: &Copy) -> Result<(Folded, Checkpoints), InspectError> {
     let store = copy.snapshots()?;
     let Some(id) = store.list()?.first().copied() else {
-        let state = State::new();
-        let membership = StoredMembership::default();
-        return Ok((Folded { state, applied: None, membership, whole: true }, Checkpoints::default()));
+        return Ok((Folded::empty(), Checkpoints::default()));
     };
     let loaded = load(&store.open_snapshot(id)?);
     let (header, state) = loaded.map_err(|error| InspectError::Failed(error.to_string()))?;
+    let folded = Folded::from_snapshot(&header, state);
     let checkpoints = Checkpoints::restore(header.checkpoints)
         .map_err(|at| InspectError::Failed(format!("the snapshot's checkpoint {at:?} is out of order")))?;
-    let applied = header.meta.last_log_id;
-    let membership = header.meta.last_membership;
-    Ok((Folded { state, applied, membership, whole: true }, checkpoints))
+    Ok((folded, checkpoints))
 }

@@ -17,7 +17,7 @@ use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
 use super::RecoverError;
-use crate::backup::{going_on_as, only_voter};
+use crate::backup::{only_voter, with_new_cluster_id};
 use crate::inspect::{InspectError, WholeLog, copy_directory};
 
 /// Copies the log of `from` to `to`, and adds entries for the new cluster ID and for this node as the only voter.
@@ -34,9 +34,12 @@ pub(super) fn write(
     let term = whole.bounds.term.max(last.committed_leader_id().term) + 1;
     let cluster_id = Uuid::new_v4();
     let node_id = rand::random_range(1..=u64::MAX);
-    let (restored, _) = going_on_as(old.state, cluster_id, Timestamp(now_nanos), term)?;
-    let payloads = restored.into_iter().map(|entry| EntryPayload::Normal(EntryData::new(entry)));
-    let payloads = payloads.chain([EntryPayload::Membership(only_voter(node_id, name)?)]);
+    let restored = with_new_cluster_id(old.state, cluster_id, Timestamp(now_nanos), term)?;
+    let payloads = restored
+        .entries
+        .into_iter()
+        .map(|entry| EntryPayload::Normal(EntryData::new(entry)))
+        .chain([EntryPayload::Membership(only_voter(node_id, name)?)]);
     let log_id = |offset: u64| LogId::new(term.into(), last.index() + offset);
     let entries: Vec<_> =
         (1..).zip(payloads).map(|(offset, payload)| LogEntry { log_id: log_id(offset), payload }).collect();

@@ -201,10 +201,13 @@ fn read(data_dir: &Path, cancel: &CancellationToken) -> Result<(Survivor, WholeL
     let absolute = std::path::absolute(data_dir)?;
     let log = Builder::new_current_thread().build()?.block_on(WholeLog::read(&absolute, cancel))?;
     let view = log.view();
-    let (Some(cluster), Some(last)) = (view.state.cluster(), view.applied) else {
-        let why = format!("{name} has never received the state of a cluster; recover another survivor");
-        return Err(RecoverError::Refused(why));
+    let no_state = || {
+        RecoverError::Refused(format!(
+            "{name} has never received the state of a cluster; recover another survivor"
+        ))
     };
+    let cluster = view.state.cluster().ok_or_else(no_state)?;
+    let last = view.applied.ok_or_else(no_state)?;
     let others = view.membership.voter_ids().filter(|voter| *voter != node_id);
     let mut other_voters: Vec<_> = others.map(|voter| name_of(&view.membership, voter)).collect();
     other_voters.sort();

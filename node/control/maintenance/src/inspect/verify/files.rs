@@ -23,7 +23,7 @@ pub(super) enum Kind {
 }
 
 impl Kind {
-    fn of(path: &Path) -> Self {
+    fn for_path(path: &Path) -> Self {
         let parts: Vec<_> = path.iter().map(|part| part.to_string_lossy()).collect();
         let parts: Vec<&str> = parts.iter().map(AsRef::as_ref).collect();
         let ends_with = |end: &str| path.extension().is_some_and(|extension| extension == end);
@@ -63,7 +63,7 @@ pub(super) struct Listing {
 }
 
 impl Listing {
-    pub(super) fn of(data_dir: &Path) -> Result<Self, InspectError> {
+    pub(super) fn read(data_dir: &Path) -> Result<Self, InspectError> {
         let mut files = BTreeMap::new();
         let mut directories = vec![data_dir.to_owned()];
         while let Some(directory) = directories.pop() {
@@ -71,7 +71,7 @@ impl Listing {
                 if path.is_dir() {
                     directories.push(path);
                 } else {
-                    let kind = Kind::of(path.strip_prefix(data_dir).unwrap_or(&path));
+                    let kind = Kind::for_path(path.strip_prefix(data_dir).unwrap_or(&path));
                     let bytes = length(&path);
                     files.insert(path, (kind, bytes));
                 }

@@ -28,19 +28,20 @@ impl Run {
         let is_sealed = |first: u64| begins.is_none_or(|begins| first < begins);
         let sealed = databases.first().filter(|(first, _)| is_sealed(*first));
         let in_journal = begins.filter(|_| journal.as_ref().is_some_and(|read| !read.entries.is_empty()));
-        let oldest = sealed.map(|(first, path)| (*first, path));
-        if let (Some(begins), Some((oldest, path))) =
-            (walk.begins(), oldest.or(in_journal.map(|first| (first, &journal_path))))
+        let oldest_part =
+            sealed.map(|(first, path)| (*first, path)).or(in_journal.map(|first| (first, &journal_path)));
+        if let Some(begins) = walk.begins()
+            && let Some((oldest, path)) = oldest_part
             && oldest > begins
         {
             let what = format!(
                 "gap in the log: it is retained from entry {begins}, but the oldest database begins with {oldest}"
             );
-            self.wrong(path, what);
+            self.report(path, what);
         }
         let newest = databases.last().map(|(first, _)| *first);
         for (first, path) in &databases {
-            self.go_on()?;
+            self.check_cancelled()?;
             if is_sealed(*first) {
                 self.database(*first, path, &mut walk, Some(*first) == newest, begins)?;
                 self.places(path);
@@ -51,13 +52,14 @@ impl Run {
         let why = self.take_journal(journal, &journal_path, in_journal, &mut walk);
         self.progress.add(listing.length(&journal_path));
         let newest = databases.last().map_or(directory.as_path(), |(_, path)| path);
-        self.promised(&recorded, &walk, newest, &journal_path, &why);
-        for (place, what) in walk.leftovers() {
-            self.wrong(&place, what);
+        self.check_durable(&recorded, &walk, newest, &journal_path, &why);
+        for path in walk.unmatched_snapshots() {
+            self.report(path, "the snapshot's last entry is not in the log");
         }
-        self.found.entries = walk.entries();
+        self.found.entries = walk.first_index().zip(walk.last_index());
         self.found.committed_index = walk.committed();
-        (self.found.history, self.found.state_digest) = walk.ended();
+        self.found.history = walk.final_checkpoint().map(|at| (at.revision, at.digest));
+        self.found.state_digest = walk.final_state_digest();
         Ok(())
     }
 
@@ -68,7 +70,7 @@ impl Run {
         let mut faults = Vec::new();
         let recorded = check::records(&to, log_is_empty, &mut |fault| faults.push(fault));
         for fault in &faults {
-            self.fault(fault);
+            self.report_fault(fault);
         }
         Ok(recorded)
     }
@@ -84,24 +86,24 @@ impl Run {
         let to = self.copy.directory().join("log").join(path.file_name().unwrap_or_default());
         self.copy.directory_of(path, &to, &self.cancel)?;
         let mut faults = Vec::new();
-        let mut wrong = Vec::new();
-        walk.begin_database(first, &mut wrong);
+        let mut problems = Vec::new();
+        walk.begin_database(first, &mut problems);
         let unfinished = check::read_database(&to, first, &mut |read| match read {
             // Later entries were truncated. A start completes the truncation.
             Ok(entry) if end.is_some_and(|end| entry.log_id.index() >= end) => {}
-            Ok(entry) => walk.take(&entry, &mut wrong),
+            Ok(entry) => walk.visit(&entry, &mut problems),
             Err(fault) => {
-                walk.lose();
+                walk.lose_position();
                 faults.push(fault);
             }
         });
         let torn = unfinished.filter(|index| !is_newest || walk.was_durable(*index));
-        wrong.extend(torn.map(|index| format!("key {index}: the last parts of the entry are missing")));
+        problems.extend(torn.map(|index| format!("key {index}: the last parts of the entry are missing")));
         for fault in &faults {
-            self.fault(fault);
+            self.report_fault(fault);
         }
-        for what in wrong {
-            self.wrong(path, what);
+        for what in problems {
+            self.report(path, what);
         }
         // Free the space for the next database. Anything left is removed with the copy.
         let _ = fs::remove_dir_all(&to);
@@ -128,20 +130,20 @@ impl Run {
         walk: &mut Walk,
     ) -> String {
         let Some(ReadJournal { entries, end }) = journal else { return String::new() };
-        let mut wrong = Vec::new();
+        let mut problems = Vec::new();
         let before = walk.count;
         if let Some(begins) = begins {
-            walk.begin_database(begins, &mut wrong);
+            walk.begin_database(begins, &mut problems);
         }
         for entry in &entries {
-            walk.take(entry, &mut wrong);
+            walk.visit(entry, &mut problems);
         }
         self.entries.insert(Kind::Journal, walk.count - before);
-        for what in wrong {
-            self.wrong(path, what);
+        for what in problems {
+            self.report(path, what);
         }
         end.unwrap_or_else(|fault| {
-            self.fault(&fault);
+            self.report_fault(&fault);
             "it is damaged".to_owned()
         })
     }
@@ -151,34 +153,34 @@ impl Run {
             None => {}
             Some(Ok(places)) => *self.entries.entry(Kind::Places).or_default() += places,
             Some(Err(what)) => {
-                self.wrong(&database.join("places"), format!("{what} (derived data: the node rebuilds it)"));
+                self.report(&database.join("places"), format!("{what} (derived data: the node rebuilds it)"));
             }
         }
     }
 
     /// Checks that the log contains the last durable entry. `why` explains where the journal ends.
-    fn promised(&mut self, recorded: &Recorded, walk: &Walk, newest: &Path, journal: &Path, why: &str) {
+    fn check_durable(&mut self, recorded: &Recorded, walk: &Walk, newest: &Path, journal: &Path, why: &str) {
         let begins = walk.begins().unwrap_or(0);
         let Some((index, term)) = recorded.durable.filter(|(index, _)| *index >= begins) else { return };
         let in_journal = recorded.journal_begins().is_some_and(|begins| index >= begins);
         let place = if in_journal { journal } else { newest };
         let lost = "acknowledged entries are lost";
-        match walk.entries() {
-            Some((_, last)) if last >= index => {
-                if let (Some(term), Some(found)) = (term, walk.durable_term())
+        match walk.last_index() {
+            Some(last) if last >= index => {
+                if let Some(term) = term
+                    && let Some(found) = walk.durable_term()
                     && (found != term || walk.last_term() < term)
                 {
                     let what =
                         format!("entry {index} has term {found}, but was written with term {term}: {lost}");
-                    self.wrong(place, what);
+                    self.report(place, what);
                 }
             }
             found => {
-                let ends =
-                    found.map_or_else(|| "is empty".to_owned(), |(_, last)| format!("ends with {last}"));
+                let ends = found.map_or_else(|| "is empty".to_owned(), |last| format!("ends with {last}"));
                 let because = if in_journal { format!(" ({why})") } else { String::new() };
                 let what = format!("the log {ends}{because}, but entries up to {index} were durable: {lost}");
-                self.wrong(place, what);
+                self.report(place, what);
             }
         }
     }

@@ -35,18 +35,25 @@ use super::{InspectError, absolute, error};
 /// The progress of a verification, in bytes. Clones share it.
 #[derive(Clone, Debug, Default)]
 pub struct VerifyProgress {
-    counters: Arc<[AtomicU64; 2]>,
+    counters: Arc<Counters>,
+}
+
+#[derive(Debug, Default)]
+struct Counters {
+    done: AtomicU64,
+    total: AtomicU64,
 }
 
 impl VerifyProgress {
     /// The bytes read so far, and the total.
     pub fn get(&self) -> (u64, u64) {
-        let [done, total] = [0, 1].map(|at: usize| self.counters[at].load(Ordering::Relaxed));
+        let done = self.counters.done.load(Ordering::Relaxed);
+        let total = self.counters.total.load(Ordering::Relaxed);
         (done.min(total), total)
     }
 
     fn add(&self, bytes: u64) {
-        self.counters[0].fetch_add(bytes, Ordering::Relaxed);
+        self.counters.done.fetch_add(bytes, Ordering::Relaxed);
     }
 }
 
@@ -106,8 +113,8 @@ pub fn verify(
         return Err(error::no_identity(&data_dir));
     }
     let lock = ReadLock::acquire(&data_dir)?;
-    let listing = Listing::of(&data_dir)?;
-    progress.counters[1].store(listing.bytes(), Ordering::Relaxed);
+    let listing = Listing::read(&data_dir)?;
+    progress.counters.total.store(listing.bytes(), Ordering::Relaxed);
     let mut run = Run {
         copy: Copy::begin(&data_dir)?,
         data_dir,
@@ -142,39 +149,40 @@ struct Run {
 }
 
 impl Run {
-    fn go_on(&self) -> Result<(), InspectError> {
+    fn check_cancelled(&self) -> Result<(), InspectError> {
         if self.cancel.is_cancelled() { Err(InspectError::Cancelled) } else { Ok(()) }
     }
 
-    fn wrong(&mut self, path: &Path, what: impl Into<String>) {
-        let (copy, data_dir) = self.copy.paths();
+    fn report(&mut self, path: &Path, what: impl Into<String>) {
+        let paths = self.copy.paths();
         let what: String = what.into();
         // Paths in the copy mirror those in the data directory.
-        let place = path.strip_prefix(&copy).or_else(|_| path.strip_prefix(&data_dir)).unwrap_or(path);
-        self.found.problems.push(Problem { place: place.to_owned(), what: what.replace(&copy, &data_dir) });
+        let place =
+            path.strip_prefix(&paths.copy).or_else(|_| path.strip_prefix(&paths.data_dir)).unwrap_or(path);
+        self.found.problems.push(Problem { place: place.to_owned(), what: paths.in_place(&what) });
     }
 
     /// A fault of a file, or of a database.
-    fn fault(&mut self, error: &StorageError) {
+    fn report_fault(&mut self, error: &StorageError) {
         match error {
             StorageError::CorruptFile { path, offset, what } => {
-                self.wrong(path, format!("at byte {offset}: {what}"));
+                self.report(path, format!("at byte {offset}: {what}"));
             }
-            StorageError::CorruptLog { dir, key, what } => self.wrong(dir, format!("key {key}: {what}")),
-            StorageError::Panicked { dir, said } => self.wrong(dir, format!("sled panicked: {said}")),
-            StorageError::Database { dir, .. } => self.wrong(dir, describe(error)),
+            StorageError::CorruptLog { dir, key, what } => self.report(dir, format!("key {key}: {what}")),
+            StorageError::Panicked { dir, said } => self.report(dir, format!("sled panicked: {said}")),
+            StorageError::Database { dir, .. } => self.report(dir, describe(error)),
             StorageError::Io { path, .. }
             | StorageError::NewerFormat { path, .. }
-            | StorageError::Identity { path, .. } => self.wrong(path, describe(error)),
-            other => self.wrong(Path::new("log"), describe(other)),
+            | StorageError::Identity { path, .. } => self.report(path, describe(error)),
+            other => self.report(Path::new("log"), describe(other)),
         }
     }
 
     fn identity(&mut self) {
         match NodeIdentity::load(&self.data_dir) {
             Ok(Some(_)) => {}
-            Ok(None) => self.wrong(Path::new("node.toml"), "it is missing"),
-            Err(error) => self.fault(&error),
+            Ok(None) => self.report(Path::new("node.toml"), "it is missing"),
+            Err(error) => self.report_fault(&error),
         }
     }
 
@@ -183,13 +191,13 @@ impl Run {
         let store = self.copy.snapshots()?;
         let mut sound = Vec::new();
         for id in store.list()?.into_iter().rev() {
-            self.go_on()?;
+            self.check_cancelled()?;
             let path = self.data_dir.join("snapshots").join(format!("snapshot-{id}.sk"));
             match store.open_snapshot(id) {
-                Err(error) => self.fault(&error),
+                Err(error) => self.report_fault(&error),
                 Ok(file) => match load(&file) {
                     Ok((header, _)) => sound.push(SoundSnapshot { id, path: path.clone(), header }),
-                    Err(error) => self.wrong(&path, error.to_string()),
+                    Err(error) => self.report(&path, error.to_string()),
                 },
             }
             self.progress.add(listing.length(&path));
@@ -200,10 +208,10 @@ impl Run {
     /// Verifies every checksum of each index section.
     fn sections(&mut self, listing: &Listing) -> Result<(), InspectError> {
         for path in listing.of_kind(Kind::Index) {
-            self.go_on()?;
+            self.check_cancelled()?;
             match check_section(path) {
                 Ok(places) => *self.entries.entry(Kind::Index).or_default() += places,
-                Err(what) => self.wrong(path, format!("{what} (derived data: the node rebuilds it)")),
+                Err(what) => self.report(path, format!("{what} (derived data: the node rebuilds it)")),
             }
             self.progress.add(listing.length(path));
         }

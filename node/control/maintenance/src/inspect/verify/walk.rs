@@ -2,25 +2,26 @@
 //! states match the snapshots.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::path::PathBuf;
+use std::path::Path;
 
 use openraft::EntryPayload;
 use sandkeeper_control_consensus::history::checkpoints::Checkpoint;
 use sandkeeper_control_consensus::history::digests_of;
 use sandkeeper_control_consensus::history::fold::revision_after;
 use sandkeeper_control_consensus::raft::snapshots::load;
-use sandkeeper_control_log::raft_types::{LogEntry, LogId, StoredMembership};
+use sandkeeper_control_log::raft_types::{LogEntry, LogId};
 use sandkeeper_control_log::storage::describe;
 use sandkeeper_control_log::storage::log::check::Recorded;
 use sandkeeper_control_log::storage::snapshot::{SnapshotFile, SnapshotId};
-use sandkeeper_statemachine::{Digest, Revision, State, chain};
+use sandkeeper_statemachine::{Digest, chain};
 
 use super::SoundSnapshot;
 use crate::inspect::fold::Folded;
 
 pub(super) struct Walk {
     begins: Option<u64>,
-    durable: Option<(u64, Option<u64>)>,
+    /// The last entry that is recorded as durable.
+    durable_index: Option<u64>,
     durable_term: Option<u64>,
     committed: Option<u64>,
     /// The index that comes next; `None` where that is not known.
@@ -44,10 +45,10 @@ impl Walk {
         let newest = snapshots.last().map(|snapshot| snapshot.id.index);
         let mut chain = None;
         let mut state = None;
+        // A log that begins later has no state until the walk reaches a snapshot.
         if begins.unwrap_or(0) == 0 {
             chain = Some(Checkpoint::ORIGIN);
-            let empty = (State::new(), StoredMembership::default());
-            state = Some(Folded { state: empty.0, applied: None, membership: empty.1, whole: true });
+            state = Some(Folded::empty());
         } else if let Some((index, (revision, digest))) =
             recorded.history.and_then(|start| Some((start.index, start.before?)))
         {
@@ -56,7 +57,7 @@ impl Walk {
         let positions = snapshots.iter().flat_map(|snapshot| &snapshot.header.checkpoints);
         Self {
             begins,
-            durable: recorded.durable,
+            durable_index: recorded.durable.map(|(index, _)| index),
             durable_term: None,
             committed: recorded.committed.map(|id| id.index()).max(purged).max(newest),
             next: None,
@@ -76,7 +77,7 @@ impl Walk {
     }
 
     pub(super) fn was_durable(&self, index: u64) -> bool {
-        self.durable.is_some_and(|(durable, _)| durable >= index)
+        self.durable_index.is_some_and(|durable| durable >= index)
     }
 
     /// The term of the last durable entry, if it was read.
@@ -88,9 +89,14 @@ impl Walk {
         self.last.map_or(0, term_of)
     }
 
-    /// The first and the last entry that was read.
-    pub(super) fn entries(&self) -> Option<(u64, u64)> {
-        self.first.zip(self.last.map(|id| id.index()))
+    /// The first entry that was read.
+    pub(super) fn first_index(&self) -> Option<u64> {
+        self.first
+    }
+
+    /// The last entry that was read.
+    pub(super) fn last_index(&self) -> Option<u64> {
+        self.last.map(|id| id.index())
     }
 
     pub(super) fn committed(&self) -> Option<u64> {
@@ -98,37 +104,37 @@ impl Walk {
     }
 
     /// The database that begins with `first` comes next.
-    pub(super) fn begin_database(&mut self, first: u64, wrong: &mut Vec<String>) {
+    pub(super) fn begin_database(&mut self, first: u64, problems: &mut Vec<String>) {
         if let Some(next) = self.next.filter(|next| *next != first) {
-            wrong.push(format!(
+            problems.push(format!(
                 "gap in the log: expected entry {next}, but this database begins with {first}"
             ));
-            self.lose();
+            self.lose_position();
         }
         self.next = Some(first);
     }
 
     /// Called after a read error, when the next index is unknown.
-    pub(super) fn lose(&mut self) {
+    pub(super) fn lose_position(&mut self) {
         self.next = None;
         self.chain = None;
         self.state = None;
     }
 
-    pub(super) fn take(&mut self, entry: &LogEntry, wrong: &mut Vec<String>) {
+    pub(super) fn visit(&mut self, entry: &LogEntry, problems: &mut Vec<String>) {
         let index = entry.log_id.index();
         let term = term_of(entry.log_id);
         if let Some(next) = self.next.filter(|next| *next != index) {
-            wrong.push(format!("key {index}: gap in the log: expected entry {next}"));
-            self.lose();
+            problems.push(format!("key {index}: gap in the log: expected entry {next}"));
+            self.lose_position();
         }
         if let Some(last) = self.last.filter(|last| term_of(*last) > term) {
             let before = term_of(last);
-            wrong.push(format!(
+            problems.push(format!(
                 "key {index}: the entry has term {term}, but the previous entry has term {before}"
             ));
         }
-        if self.durable.is_some_and(|(durable, _)| durable == index) {
+        if self.durable_index == Some(index) {
             self.durable_term = Some(term);
         }
         self.first.get_or_insert(index);
@@ -138,28 +144,29 @@ impl Walk {
         if let EntryPayload::Normal(data) = &entry.payload
             && let Err(error) = data.entry()
         {
-            wrong.push(format!("key {index}: {}", describe(&error)));
-            return self.lose();
+            problems.push(format!("key {index}: {}", describe(&error)));
+            self.lose_position();
+            return;
         }
         // An entry that is not known to be committed may still be replaced.
         if self.committed.is_some_and(|committed| index <= committed) {
-            self.follow(entry, wrong);
-            self.compare(index, wrong);
+            self.follow(entry, problems);
+            self.compare(index, problems);
         }
     }
 
-    fn follow(&mut self, entry: &LogEntry, wrong: &mut Vec<String>) {
+    fn follow(&mut self, entry: &LogEntry, problems: &mut Vec<String>) {
         let index = entry.log_id.index();
         if let Some(at) = self.chain.as_mut().filter(|at| at.index == index) {
             if let Some(claimed) = self.checkpoints.get(&index).filter(|claimed| *claimed != at) {
                 let digest = at.digest;
                 let named = claimed.digest;
-                wrong.push(format!(
+                problems.push(format!(
                     "key {index}: the history digest before this entry is {digest}, but a snapshot records {named}"
                 ));
             }
-            if let (Ok(Some(revision)), EntryPayload::Normal(data)) =
-                (revision_after(entry, at.revision), &entry.payload)
+            if let Ok(Some(revision)) = revision_after(entry, at.revision)
+                && let EntryPayload::Normal(data) = &entry.payload
             {
                 at.revision = revision;
                 at.digest = chain(at.digest, data.bytes());
@@ -167,15 +174,15 @@ impl Walk {
             at.index += 1;
         }
         if let Some(state) = self.state.as_mut().filter(|state| state.next_index() == index)
-            && let Err(error) = state.take(entry, None)
+            && let Err(error) = state.apply(entry, None)
         {
-            wrong.push(error.to_string());
+            problems.push(error.to_string());
             self.state = None;
         }
     }
 
     /// Compares the digests with those of the snapshot that ends here, or else restarts from that snapshot.
-    fn compare(&mut self, index: u64, wrong: &mut Vec<String>) {
+    fn compare(&mut self, index: u64, problems: &mut Vec<String>) {
         while self.snapshots.front().is_some_and(|snapshot| snapshot.id.index < index) {
             self.snapshots.pop_front();
         }
@@ -185,7 +192,7 @@ impl Walk {
         let digests = snapshot.header.digests();
         let name = snapshot.path.display().to_string();
         if self.last.map(SnapshotId::from) != Some(snapshot.id) {
-            wrong.push(format!("key {index}: this entry differs from the last entry of {name}"));
+            problems.push(format!("key {index}: this entry differs from the last entry of {name}"));
         }
         let here = self.chain.filter(|at| at.index == index + 1);
         if let Some(at) = here.filter(|at| (at.revision, at.digest) != (digests.revision, digests.history)) {
@@ -193,14 +200,14 @@ impl Walk {
                 "the history up to this entry yields revision {} and digest {}",
                 at.revision, at.digest
             );
-            wrong.push(format!(
+            problems.push(format!(
                 "key {index}: {what}; {name} records {} and {}",
                 digests.revision, digests.history
             ));
         }
         match self.state.as_ref().filter(|state| state.next_index() == index + 1) {
             Some(state) if digests_of(&state.state) == digests => {}
-            Some(_) => wrong.push(format!("key {index}: the state after this entry differs from {name}")),
+            Some(_) => problems.push(format!("key {index}: the state after this entry differs from {name}")),
             None => self.begin_at(&snapshot),
         }
         if here.is_none() {
@@ -213,31 +220,32 @@ impl Walk {
     fn begin_at(&mut self, snapshot: &SoundSnapshot) {
         // It was just verified. If it fails to load now, the report shows that the state could not be followed.
         let loaded = SnapshotFile::open(&snapshot.path).ok().and_then(|file| load(&file).ok());
-        self.state = loaded.map(|(header, state)| {
-            let applied = header.meta.last_log_id;
-            let membership = header.meta.last_membership;
-            Folded { state, applied, membership, whole: true }
-        });
+        self.state = loaded.map(|(header, state)| Folded::from_snapshot(&header, state));
     }
 
-    /// What could not be compared with the log.
-    pub(super) fn leftovers(&self) -> Vec<(PathBuf, String)> {
-        let end = self.last.map(|id| id.index());
-        let inside = |snapshot: &&SoundSnapshot| {
-            self.first.is_some_and(|first| first <= snapshot.id.index) && end >= Some(snapshot.id.index)
+    /// The snapshots that end within the log, and that could not be compared with it.
+    pub(super) fn unmatched_snapshots(&self) -> impl Iterator<Item = &Path> {
+        let is_inside = |snapshot: &&SoundSnapshot| {
+            self.first.is_some_and(|first| first <= snapshot.id.index)
+                && self.last_index() >= Some(snapshot.id.index)
         };
-        let skipped = self.snapshots.iter().filter(inside);
-        skipped
-            .map(|snapshot| (snapshot.path.clone(), "the snapshot's last entry is not in the log".to_owned()))
-            .collect()
+        self.snapshots.iter().filter(is_inside).map(|snapshot| snapshot.path.as_path())
     }
 
-    /// Revision and history digest at the end of the committed log, and the digest of the state there.
-    pub(super) fn ended(&self) -> (Option<(Revision, Digest)>, Option<Digest>) {
-        let end = self.committed.min(self.last.map(|id| id.index())).map_or(0, |end| end + 1);
-        let chain = self.chain.filter(|at| at.index == end).map(|at| (at.revision, at.digest));
-        let state = self.state.as_ref().filter(|state| state.next_index() == end);
-        (chain, state.map(|state| state.state.state_digest()))
+    /// The revision and history digest at the end of the committed log, if the chain was followed that far.
+    pub(super) fn final_checkpoint(&self) -> Option<Checkpoint> {
+        self.chain.filter(|at| at.index == self.committed_end())
+    }
+
+    /// The digest of the state at the end of the committed log, if it was folded that far.
+    pub(super) fn final_state_digest(&self) -> Option<Digest> {
+        let folded = self.state.as_ref().filter(|folded| folded.next_index() == self.committed_end())?;
+        Some(folded.state.state_digest())
+    }
+
+    /// The index after the last committed entry that was read.
+    fn committed_end(&self) -> u64 {
+        self.committed.min(self.last_index()).map_or(0, |last| last + 1)
     }
 }
 

@@ -63,8 +63,7 @@ impl Truth {
         if let Some(wrong) = value("wrong") {
             return (Outcome::Wrong, wrong);
         }
-        let (Some(log), Some(committed), Some(state)) = (value("log"), value("committed"), value("state"))
-        else {
+        let [Some(log), Some(committed), Some(state)] = ["log", "committed", "state"].map(value) else {
             return (Outcome::Wrong, format!("it said too little: {said}"));
         };
         let committed: u64 = committed.parse().unwrap();
