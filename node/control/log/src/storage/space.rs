@@ -24,11 +24,11 @@ use crate::storage::files::failed;
 /// its journal, and a few hundred bytes per sandbox for a snapshot. The margin gives an operator about half a day.
 pub const LOW_WATER: u64 = 512 << 20;
 /// The default mark is at most this fraction of a small disk.
-const SHARE: u64 = 10;
+const MARK_DIVISOR: u64 = 10;
 /// History takes at most this fraction of the disk, whatever the retention.
-const HISTORY_SHARE: u64 = 4;
+const HISTORY_DIVISOR: u64 = 4;
 /// The polling interval. A node writes at most about 50 MiB of log in this time.
-const LOOK: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// One measurement of the file system.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -46,7 +46,7 @@ pub struct DiskUsage {
 impl DiskUsage {
     /// The usage after a new measurement. Hysteresis keeps a disk at the mark from flapping.
     fn next(self, free: u64, total: u64, setting: Option<u64>) -> Self {
-        let mark = setting.unwrap_or(LOW_WATER.min(total / SHARE));
+        let mark = setting.unwrap_or(LOW_WATER.min(total / MARK_DIVISOR));
         let low = free < mark || (self.low && free < mark.saturating_add(mark / 4));
         Self { total, free, mark, low }
     }
@@ -83,12 +83,15 @@ impl DiskSpace {
     /// # Errors
     /// If the file system cannot be queried.
     pub fn open(node: &str, data_dir: &Path, setting: Option<u64>) -> Result<Self, StorageError> {
-        let node = node.to_owned();
-        let data_dir = data_dir.to_owned();
-        let usage = Mutex::default();
-        let others = Mutex::default();
-        let space = Self { inner: Arc::new(Inner { node, data_dir, setting, usage, others }) };
-        space.look().map_err(failed("check the free space of", &space.inner.data_dir))?;
+        let inner = Inner {
+            node: node.to_owned(),
+            data_dir: data_dir.to_owned(),
+            setting,
+            usage: Mutex::default(),
+            others: Mutex::default(),
+        };
+        let space = Self { inner: Arc::new(inner) };
+        space.measure().map_err(failed("check the free space of", &space.inner.data_dir))?;
         Ok(space)
     }
 
@@ -99,7 +102,7 @@ impl DiskSpace {
 
     /// The most bytes that history may take.
     pub fn for_history(&self) -> u64 {
-        self.room().total / HISTORY_SHARE
+        self.room().total / HISTORY_DIVISOR
     }
 
     /// The bytes available for optional data: what exceeds both twice the mark and `LEAST_LEFT`.
@@ -115,11 +118,11 @@ impl DiskSpace {
 
     /// Measures periodically until `stop`. If the disk hangs, the last measurement stays in effect.
     pub async fn watch(self, stop: CancellationToken) {
-        let looks = async {
+        let polls = async {
             loop {
-                sleep(LOOK).await;
+                sleep(POLL_INTERVAL).await;
                 let space = self.clone();
-                match try_blocking(move || space.look()).await {
+                match try_blocking(move || space.measure()).await {
                     Ok(Ok(())) => {}
                     Ok(Err(error)) => {
                         warn!(path = %self.inner.data_dir.display(), %error, "cannot check the free disk space");
@@ -128,7 +131,7 @@ impl DiskSpace {
                 }
             }
         };
-        stop.run_until_cancelled(looks).await;
+        stop.run_until_cancelled(polls).await;
     }
 
     /// Why a leader must refuse new work: its own disk is low, or the voters with enough space are not a majority. A single
@@ -136,9 +139,10 @@ impl DiskSpace {
     pub fn refusal(&self) -> Option<LowDisks> {
         let DiskUsage { free, mark, low, .. } = self.room();
         let others = self.inner.others.lock();
-        let lows = others.low.len() + usize::from(low);
-        let few = others.voters > 0 && others.voters - lows.min(others.voters) <= others.voters / 2;
-        if !low && !few {
+        let low_count = others.low.len() + usize::from(low);
+        let lacks_majority =
+            others.voters > 0 && others.voters - low_count.min(others.voters) <= others.voters / 2;
+        if !low && !lacks_majority {
             return None;
         }
         let own = low.then(|| LowNode { node: self.inner.node.clone(), free, mark });
@@ -150,7 +154,7 @@ impl DiskSpace {
         *self.inner.others.lock() = Others { voters, low };
     }
 
-    fn look(&self) -> io::Result<()> {
+    fn measure(&self) -> io::Result<()> {
         let found = statvfs(&self.inner.data_dir).map_err(io::Error::from)?;
         let bytes = |blocks: u64| blocks.saturating_mul(found.fragment_size());
         self.note(bytes(found.blocks_available()), bytes(found.blocks()));

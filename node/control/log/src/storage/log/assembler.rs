@@ -31,6 +31,7 @@ impl Assembler {
         let before = self.parts.take();
         let block = Block::decode(key, value)?;
         let header = &block.header;
+        // The entry that this block may belong to: a new one, or the unfinished one if this is its next part.
         let follows = before.as_ref().map_or((header.part == 0).then_some(header.first), |parts| {
             (parts.next == header.part && parts.count == header.count).then_some(parts.index)
         });
@@ -46,10 +47,8 @@ impl Assembler {
         if header.part + 1 == header.count {
             each(block::decode_entry(header.first, bytes.freeze())?);
         } else {
-            let index = header.first;
-            let count = header.count;
-            let next = header.part + 1;
-            self.parts = Some(Parts { index, count, next, bytes });
+            self.parts =
+                Some(Parts { index: header.first, count: header.count, next: header.part + 1, bytes });
         }
         Ok(block.header)
     }

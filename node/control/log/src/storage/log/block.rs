@@ -129,18 +129,25 @@ pub(super) fn recorded_checksum(value: &[u8]) -> u32 {
 /// A key for messages.
 pub(super) fn display_key(key: &[u8]) -> String {
     match parse_key(key) {
-        Some((index, 0)) => index.to_string(),
-        Some((index, part)) => format!("{index} part {part}"),
+        Some(Key { index, part: 0 }) => index.to_string(),
+        Some(Key { index, part }) => format!("{index} part {part}"),
         None => format!("{key:02x?}"),
     }
 }
 
-/// Index and part number of a key.
-pub(super) fn parse_key(key: &[u8]) -> Option<(u64, u16)> {
+/// A decoded key.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct Key {
+    /// The index of the block's first entry.
+    pub index: u64,
+    pub part: u16,
+}
+
+pub(super) fn parse_key(key: &[u8]) -> Option<Key> {
     let (head, rest) = key.split_first_chunk::<8>()?;
     match rest {
-        [] => Some((u64::from_be_bytes(*head), 0)),
-        [a, b] => Some((u64::from_be_bytes(*head), u16::from_be_bytes([*a, *b]))),
+        [] => Some(Key { index: u64::from_be_bytes(*head), part: 0 }),
+        [a, b] => Some(Key { index: u64::from_be_bytes(*head), part: u16::from_be_bytes([*a, *b]) }),
         _ => None,
     }
 }
@@ -213,7 +220,7 @@ impl Block {
         if rest.is_empty() { Ok(entries) } else { Err("unexpected bytes after the last entry".into()) }
     }
 
-    /// The same block with only the entries before `end`; for truncation.
+    /// A copy of this block with only the entries before `end`, for a truncation.
     pub(super) fn cut(&self, end: u64) -> Result<EncodedBlock, BlockError> {
         let mut builder = BlockBuilder::new(self.header.committed);
         for entry in self.entries()?.iter().filter(|entry| entry.log_id.index < end) {
@@ -263,7 +270,7 @@ pub(super) fn decode_header(key: &[u8], value: &[u8]) -> Result<Header, BlockErr
     let first = u64_at(12);
     let part = u16_at(20);
     let flags = header[FLAGS_AT];
-    if parse_key(key) != Some((first, part)) {
+    if parse_key(key) != Some(Key { index: first, part }) {
         return Err(format!("it contains the block of entry {first} part {part}").into());
     }
     let numbered = match kind {

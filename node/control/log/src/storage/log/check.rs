@@ -1,6 +1,7 @@
 //! Checks a whole log, one database at a time, and continues after each fault. Opening a database writes to it, so
 //! callers must pass copies.
 
+use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -9,7 +10,7 @@ use super::database::Database;
 use super::end::{self, EndRecord};
 use super::journal::{self, Journal, JournalStart, Replay};
 use super::meta::Meta;
-use super::newest::stands_behind;
+use super::newest::later_database_message;
 use super::options::{Hooks, LogOptions};
 use super::places::Places;
 use super::promised::Promised;
@@ -60,7 +61,8 @@ pub fn records(root: &Path, log_is_empty: bool, fault: &mut dyn FnMut(StorageErr
         })
     };
     let record = found(end::read(root).map(|found| found.map(|found| found.record)));
-    if let Ok(Some(end::Found { damaged: Some((offset, what)), .. })) = end::read(root) {
+    // One damaged slot does not stop a node, but a check reports it.
+    if let Ok(Some(end::Found { damaged: Some(end::DamagedSlot { offset, what }), .. })) = end::read(root) {
         fault(StorageError::CorruptFile { path: root.join(END), offset, what });
     }
     let meta = match Meta::open(&root.join(META), log_is_empty, Hooks::default(), Arc::default()) {
@@ -107,7 +109,9 @@ pub fn read_journal(
     let read = Journal::open(root, &LogOptions::default(), Arc::default()).and_then(|mut journal| {
         let why = journal.read(start, &mut replay)?;
         match databases.find(|first| *first > start.first) {
-            Some(behind) if !replay.entries.is_empty() => Err(journal.corrupt(stands_behind(start, behind))),
+            Some(behind) if !replay.entries.is_empty() => {
+                Err(journal.corrupt(later_database_message(start, behind)))
+            }
             _ => Ok(why),
         }
     });
@@ -140,7 +144,7 @@ pub fn read_database(
     assembler.unfinished()
 }
 
-/// Checks the `places` file of the database in `dir`, if it has one.
-pub fn places(dir: &Path) -> Option<Result<u64, String>> {
+/// Checks the `places` file of the database in `dir`, if it has one. Returns the number of its blocks.
+pub fn places(dir: &Path) -> Option<io::Result<u64>> {
     super::places::exist(dir).then(|| Places::check(dir))
 }

@@ -4,7 +4,7 @@ use std::ops::Range;
 use std::path::Path;
 use std::sync::Arc;
 
-use bytes::{Bytes, BytesMut};
+use bytes::BytesMut;
 use sled::IVec;
 
 use super::block::{self, Block, BlockError, EncodedBlock, Header, Kind};
@@ -136,6 +136,7 @@ impl Database {
                 let entries = last.entries().map_err(|e| self.unreadable(&key, e))?;
                 entries.last().map(|entry| entry.log_id)
             }
+            // The last part lacks the term, which is at the beginning of the entry.
             Kind::Part if header.part + 1 == header.count => {
                 let mut out = Vec::new();
                 let next = header.first;
@@ -170,6 +171,7 @@ impl Database {
     }
 
     fn read_from(&self, db: &sled::Db, want: &mut Want, out: &mut Vec<LogEntry>) -> Result<(), StorageError> {
+        // The first wanted entry may be in the middle of a block.
         let start = self
             .key_at_or_before(db, want.next)?
             .unwrap_or_else(|| block::head_key(want.next).as_slice().into());
@@ -200,8 +202,11 @@ impl Database {
             }
             expected = Some(block.last() + 1);
             if let Some(mut collected) = parts.take() {
-                parts = collected.add(block.body());
-                if parts.is_none() {
+                collected.bytes.extend_from_slice(block.body());
+                collected.next += 1;
+                if collected.next < collected.count {
+                    parts = Some(collected);
+                } else {
                     let entry = block::decode_entry(header.first, collected.bytes.freeze());
                     let taken = entry.and_then(|entry| want.take(entry, out));
                     taken.map_err(|e| self.unreadable(&key, e))?;
@@ -234,11 +239,11 @@ impl Database {
     }
 
     /// Visits each block in key order.
-    pub(super) fn for_each_block(&self, mut show: impl FnMut(&[u8], &[u8])) -> Result<(), StorageError> {
+    pub(super) fn for_each_block(&self, mut visit: impl FnMut(&[u8], &[u8])) -> Result<(), StorageError> {
         self.directory.with_db(|db| {
             for item in db.iter() {
                 let (key, value) = item.map_err(|e| self.directory.failed("read", e))?;
-                show(&key, &value);
+                visit(&key, &value);
             }
             Ok(())
         })
@@ -299,14 +304,4 @@ struct Parts {
     count: u16,
     next: u16,
     bytes: BytesMut,
-}
-
-impl Parts {
-    /// Adds the next part. Returns itself while more parts are expected.
-    fn add(&mut self, piece: &Bytes) -> Option<Self> {
-        self.bytes.extend_from_slice(piece);
-        self.next += 1;
-        let more = self.next < self.count;
-        more.then(|| Self { count: self.count, next: self.next, bytes: std::mem::take(&mut self.bytes) })
-    }
 }

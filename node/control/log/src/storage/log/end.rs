@@ -81,8 +81,15 @@ pub(super) enum SlotError {
 pub(super) struct Found {
     pub record: EndRecord,
     number: u64,
-    /// The offset and problem of a torn or damaged slot. The other slot is newer, or one write older.
-    pub damaged: Option<(u64, String)>,
+    /// The slot that is torn or damaged. The other one is newer, or one write older.
+    pub damaged: Option<DamagedSlot>,
+}
+
+/// A slot that holds no record.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct DamagedSlot {
+    pub offset: u64,
+    pub what: String,
 }
 
 /// The open file.
@@ -102,7 +109,7 @@ impl EndFile {
     pub(super) fn open(root: &Path, hooks: Hooks) -> Result<Option<Self>, StorageError> {
         let path = root.join(NAME);
         let Some(found) = read(root)? else { return Ok(None) };
-        if let Some((offset, what)) = &found.damaged {
+        if let Some(DamagedSlot { offset, what }) = &found.damaged {
             tracing::warn!(path = %path.display(), offset, what, "one of the two slots of the log's end record is \
                  unreadable");
         }
@@ -174,12 +181,14 @@ pub(super) fn decode_file(bytes: &[u8]) -> Result<Found, SlotError> {
             }
             Ok(_) => {}
             Err(newer @ SlotError::Newer(_)) => return Err(newer),
-            Err(SlotError::Damaged(what)) => damaged = Some((at, what)),
+            Err(SlotError::Damaged(what)) => damaged = Some(DamagedSlot { offset: at, what }),
         }
     }
     match (best, damaged) {
         (Some(best), damaged) => Ok(Found { damaged, ..best }),
-        (None, Some((_, what))) => Err(SlotError::Damaged(format!("neither slot holds a record: {what}"))),
+        (None, Some(DamagedSlot { what, .. })) => {
+            Err(SlotError::Damaged(format!("neither slot holds a record: {what}")))
+        }
         (None, None) => Err(SlotError::Damaged("it holds no record".to_owned())),
     }
 }

@@ -28,7 +28,7 @@ pub struct FetchedLog {
     entries: Option<Vec<LogEntry>>,
     current: Option<Database>,
     current_bytes: u64,
-    not_durable: u64,
+    unsynced_bytes: u64,
     options: LogOptions,
     counters: Arc<Counters>,
 }
@@ -59,7 +59,7 @@ impl FetchedLog {
             entries: in_memory.then(Vec::new),
             current: None,
             current_bytes: 0,
-            not_durable: 0,
+            unsynced_bytes: 0,
             options: options.clone(),
             counters: Arc::default(),
         })
@@ -102,6 +102,7 @@ impl FetchedLog {
             return Ok(());
         }
         for block in builder.finish() {
+            // The parts of one entry stay in one database.
             if block.part == 0 && self.current_bytes >= self.options.database_bytes {
                 self.seal()?;
             }
@@ -109,11 +110,11 @@ impl FetchedLog {
                 Some(current) => current,
                 None => self.begin_database(block.first)?,
             };
-            self.not_durable += current.insert(&block)? as u64;
+            self.unsynced_bytes += current.insert(&block)? as u64;
             self.current_bytes += block.value.len() as u64;
         }
         self.end += entries.len() as u64;
-        if self.not_durable >= SYNC_BYTES {
+        if self.unsynced_bytes >= SYNC_BYTES {
             self.sync()?;
         }
         Ok(())
@@ -137,7 +138,7 @@ impl FetchedLog {
     }
 
     fn sync(&mut self) -> Result<(), StorageError> {
-        self.not_durable = 0;
+        self.unsynced_bytes = 0;
         self.current.as_ref().map_or(Ok(()), Database::sync)
     }
 

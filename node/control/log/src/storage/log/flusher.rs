@@ -14,7 +14,7 @@ use parking_lot::{Condvar, Mutex, MutexGuard};
 
 use super::block::{BlockBuilder, EncodedBlock};
 use super::database::Database;
-use super::options::ASIDE_BYTES;
+use super::options::BACKGROUND_WRITE_BYTES;
 use super::shared::{Shared, guarded};
 use crate::raft_types::{LogEntry, LogId};
 use crate::storage::StorageError;
@@ -25,7 +25,7 @@ const WAITING_BYTES: usize = 4 << 20;
 
 /// A batch is this fraction of the tail cache, about eighty blocks by default. [`Database::reserve`] pays off only for many
 /// blocks.
-const GATHERED_OF_TAIL: usize = 4;
+const BATCH_DIVISOR: usize = 4;
 
 /// Consecutive durable appends.
 #[derive(Default)]
@@ -74,7 +74,7 @@ pub(super) struct Flusher {
     /// The batch that has not been queued yet.
     gathered: Option<(Arc<Database>, Group)>,
     /// The size at which a batch is queued, in bytes.
-    worth: usize,
+    batch_bytes: usize,
     thread: Option<JoinHandle<()>>,
 }
 
@@ -82,29 +82,30 @@ impl Flusher {
     pub(super) fn start(shared: Arc<Shared>, tail_cache_bytes: usize) -> Result<Self, StorageError> {
         let root = shared.root.clone();
         let queue = Arc::new(Queue { shared, state: Mutex::default(), changed: Condvar::new() });
-        let works = Arc::clone(&queue);
-        let thread = thread::Builder::new().name("log-keeper".to_owned()).spawn(move || works.run());
+        let thread_queue = Arc::clone(&queue);
+        let thread = thread::Builder::new().name("log-keeper".to_owned()).spawn(move || thread_queue.run());
         Ok(Self {
             queue,
             gathered: None,
-            worth: tail_cache_bytes / GATHERED_OF_TAIL,
+            batch_bytes: tail_cache_bytes / BATCH_DIVISOR,
             thread: Some(thread.map_err(failed("start a thread for", &root))?),
         })
     }
 
     /// Adds a group for the newest database. Blocks while the queue is full.
     pub(super) fn put(&mut self, database: &Arc<Database>, group: Group) -> Result<(), StorageError> {
-        let (of, gathered) = self.gathered.get_or_insert_with(|| (Arc::clone(database), Group::default()));
-        assert!(Arc::ptr_eq(of, database), "the flusher catches up before the newest database changes");
+        let (target, gathered) =
+            self.gathered.get_or_insert_with(|| (Arc::clone(database), Group::default()));
+        assert!(Arc::ptr_eq(target, database), "the flusher catches up before the newest database changes");
         gathered.extend(group);
-        if gathered.bytes >= self.worth { self.hand_on() } else { Ok(()) }
+        if gathered.bytes >= self.batch_bytes { self.queue_batch() } else { Ok(()) }
     }
 
-    fn hand_on(&mut self) -> Result<(), StorageError> {
+    fn queue_batch(&mut self) -> Result<(), StorageError> {
         let Some((database, group)) = self.gathered.take() else { return Ok(()) };
         let mut state = self.queue.wait(|state| state.bytes > WAITING_BYTES)?;
         if state.bytes == 0 {
-            self.queue.shared.counters.flusher.begins();
+            self.queue.shared.counters.flusher.set_busy();
         }
         state.bytes += group.bytes;
         state.waiting.push_back((database, group));
@@ -115,7 +116,7 @@ impl Flusher {
 
     /// Returns once every group is in its database.
     pub(super) fn catch_up(&mut self) -> Result<(), StorageError> {
-        self.hand_on()?;
+        self.queue_batch()?;
         self.queue.wait(|state| state.bytes > 0).map(drop)
     }
 }
@@ -142,9 +143,9 @@ impl Queue {
                 database.reserve(&blocks)?;
                 for block in &blocks {
                     held += database.insert(block)?;
-                    if held >= ASIDE_BYTES {
+                    if held >= BACKGROUND_WRITE_BYTES {
                         database.flush()?;
-                        self.shared.counters.gets_further();
+                        self.shared.counters.note_progress();
                         held = 0;
                     }
                 }
@@ -152,8 +153,8 @@ impl Queue {
             });
             // Drop before signalling completion: the last owner of a database closes it.
             drop((database, group));
-            if let Err(cause) = &kept {
-                self.shared.stop(cause);
+            if let Err(fault) = &kept {
+                self.shared.stop(&fault.to_string());
             } else {
                 self.shared.tail.kept(append);
             }
@@ -180,11 +181,11 @@ impl Queue {
     fn done(&self, bytes: usize) {
         let mut state = self.state.lock();
         state.bytes -= bytes;
-        let at_work = &self.shared.counters.flusher;
+        let activity = &self.shared.counters.flusher;
         if state.bytes == 0 {
-            at_work.ends()
+            activity.set_idle()
         } else {
-            at_work.begins()
+            activity.set_busy()
         }
         drop(state);
         self.changed.notify_all();

@@ -24,7 +24,7 @@ use std::time::Instant;
 use self::record::{Change, Header, RecordError, SECTOR};
 use super::assembler::Assembler;
 use super::block::{self, BlockError, EncodedBlock};
-use super::options::{ASIDE_BYTES, Hooks, LogOptions};
+use super::options::{BACKGROUND_WRITE_BYTES, Hooks, LogOptions};
 use super::stats::Counters;
 use crate::raft_types::{LogEntry, LogId};
 use crate::storage::StorageError;
@@ -36,7 +36,7 @@ pub(super) mod record;
 pub(super) const NAME: &str = "journal";
 
 /// How much is read at a time to look for later records.
-const PIECE: usize = 1 << 20;
+const SCAN_BYTES: usize = 1 << 20;
 
 /// The start of the journal, as recorded in `end`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -69,7 +69,7 @@ pub(super) struct Journal {
     length: u64,
     /// Padding written after a record that extends the file. Later records then change only their own sectors, so their
     /// `fdatasync` writes nothing else.
-    ahead: Vec<u8>,
+    padding: Vec<u8>,
     buffer: Vec<u8>,
 }
 
@@ -99,7 +99,10 @@ impl Journal {
             last_at: 0,
             at: 0,
             length,
-            ahead: vec![0; options.database_bytes.min(ASIDE_BYTES as u64) as usize / SECTOR * SECTOR],
+            padding: vec![
+                0;
+                options.database_bytes.min(BACKGROUND_WRITE_BYTES as u64) as usize / SECTOR * SECTOR
+            ],
             buffer: Vec::new(),
         })
     }
@@ -143,18 +146,20 @@ impl Journal {
         let end = self.at + self.buffer.len() as u64;
         self.file.write_all_at(&self.buffer, self.at).map_err(failed("write", &self.path))?;
         if end > self.length {
-            self.file.write_all_at(&self.ahead, end).map_err(failed("write", &self.path))?;
-            self.length = end + self.ahead.len() as u64;
+            self.file.write_all_at(&self.padding, end).map_err(failed("write", &self.path))?;
+            self.length = end + self.padding.len() as u64;
         }
         self.sync()?;
         self.counters.synced(begun.elapsed());
-        self.passed(end);
+        self.advance_to(end);
         Ok(())
     }
 
     /// Advances past a record that ends at `end`.
-    fn passed(&mut self, end: u64) {
-        (self.records, self.last_at, self.at) = (self.records + 1, self.at, end);
+    fn advance_to(&mut self, end: u64) {
+        self.records += 1;
+        self.last_at = self.at;
+        self.at = end;
     }
 
     fn sync(&self) -> Result<(), StorageError> {
@@ -180,9 +185,9 @@ impl Journal {
                 BlockError::Corrupt(what) => self.corrupt(what),
                 BlockError::Newer(found) => self.newer(found, block::FORMAT_VERSION),
             })?;
-            self.passed(self.at + header.sectors_bytes() as u64);
+            self.advance_to(self.at + header.sectors_bytes() as u64);
         };
-        match (end, self.later()?) {
+        match (end, self.find_later_record()?) {
             (RecordError::Newer(found), _) => Err(self.newer(found, record::FORMAT_VERSION)),
             (RecordError::Damaged(what), Some(later)) => Err(self.corrupt(format!(
                 "{what}, but the record at byte {later} was written after this one was durable: acknowledged entries \
@@ -227,10 +232,10 @@ impl Journal {
     }
 
     /// The offset of the first record that was written after the one expected here.
-    fn later(&mut self) -> Result<Option<u64>, StorageError> {
+    fn find_later_record(&mut self) -> Result<Option<u64>, StorageError> {
         let mut at = self.at;
         while at + SECTOR as u64 <= self.length {
-            let piece = (self.length - at).min(PIECE as u64) as usize / SECTOR * SECTOR;
+            let piece = (self.length - at).min(SCAN_BYTES as u64) as usize / SECTOR * SECTOR;
             self.buffer.resize(piece, 0);
             self.file.read_exact_at(&mut self.buffer, at).map_err(failed("read", &self.path))?;
             let is_later = |sector: &[u8]| {

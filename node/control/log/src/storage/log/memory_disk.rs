@@ -181,7 +181,9 @@ impl MemoryDisk {
 
     /// Reads the entries of `range` until `max_bytes` are exceeded.
     pub(super) fn read(&self, range: Range<u64>, max_bytes: usize) -> Vec<LogEntry> {
-        let (state, mut entries, mut bytes) = (self.state.lock(), Vec::new(), 0);
+        let state = self.state.lock();
+        let mut entries = Vec::new();
+        let mut bytes = 0;
         for (_, entry) in state.cached.entries.range(range) {
             entries.push(entry.clone());
             bytes += weight(entry);
@@ -194,7 +196,9 @@ impl MemoryDisk {
 
     /// The oldest index from which the entries up to `upto` fit in `bytes`, with one entry at least. `None` if all fit.
     pub(super) fn first_within(&self, bytes: u64, upto: u64) -> Option<u64> {
-        let (state, mut within, mut total) = (self.state.lock(), None, 0);
+        let state = self.state.lock();
+        let mut within = None;
+        let mut total = 0;
         for (index, entry) in state.cached.entries.range(..=upto).rev() {
             total += weight(entry) as u64;
             if within.is_some() && total > bytes {

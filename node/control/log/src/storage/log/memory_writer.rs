@@ -39,7 +39,7 @@ impl MemoryWriter {
     async fn run(self, mut queue: mpsc::Receiver<Operation>) {
         let mut received = Vec::new();
         while queue.recv_many(&mut received, QUEUE).await > 0 {
-            self.shared.counters.writer.begins();
+            self.shared.counters.writer.set_busy();
             let mut group = Vec::new();
             for operation in received.drain(..) {
                 if !matches!(operation, Operation::Append(_)) {
@@ -51,7 +51,7 @@ impl MemoryWriter {
                 }
             }
             self.commit(group).await;
-            self.shared.counters.writer.ends();
+            self.shared.counters.writer.set_idle();
             if self.shared.stop_cause().is_some() {
                 queue.close();
             }
@@ -68,21 +68,22 @@ impl MemoryWriter {
             Operation::Purge { upto, purge, done } => (done, self.purge(upto, purge).await),
             Operation::Trim { start, done } => (done, self.trim(start).await),
             Operation::Adopt { fetched, adopted } => {
-                let _ = adopted.send(self.stop_unless(self.adopt(*fetched).await));
+                let _ = adopted.send(self.stop_on_error(self.adopt(*fetched).await));
                 return;
             }
             Operation::Shutdown { done } => {
-                let saved = self.stop_unless(self.save(Write::Committed(self.shared.tail.committed())).await);
+                let saved =
+                    self.stop_on_error(self.save(Write::Committed(self.shared.tail.committed())).await);
                 self.shared.stop("it was shut down");
                 let _ = done.send(saved);
                 return;
             }
         };
-        let _ = done.send(self.stop_unless(result));
+        let _ = done.send(self.stop_on_error(result));
     }
 
     /// A failure stops all reads and writes before any caller is notified.
-    fn stop_unless<T>(&self, result: io::Result<T>) -> Result<T, StorageError> {
+    fn stop_on_error<T>(&self, result: io::Result<T>) -> Result<T, StorageError> {
         result.map_err(|error| {
             let cause = format!("cannot write {}: {error}", self.shared.root.display());
             self.shared.stop(&cause);
@@ -143,7 +144,7 @@ impl MemoryWriter {
     /// Makes a group of appends durable with one sync, and acknowledges them.
     async fn commit(&self, group: Vec<Append>) {
         let Some(last) = group.last().map(|append| append.number) else { return };
-        let written = self.stop_unless(self.write_entries(&group).await).map_err(|error| describe(&error));
+        let written = self.stop_on_error(self.write_entries(&group).await).map_err(|error| describe(&error));
         if written.is_ok() {
             self.shared.tail.kept(last);
         }

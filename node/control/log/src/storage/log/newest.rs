@@ -1,14 +1,13 @@
 //! Rebuilds the newest database from the journal, and the reverse. Both hold the same entries.
 
-use std::sync::Arc;
 use std::sync::mpsc::Sender;
 
 use super::block::BlockBuilder;
-use super::database::{Database, End, Want};
+use super::database::{End, Want};
 use super::databases::{Databases, Removed, name_of};
 use super::end::{EndFile, EndRecord};
 use super::journal::{Journal, JournalStart, Replay};
-use super::promised::Promised;
+use super::promised::{Newest, Promised};
 use crate::raft_types::LogId;
 use crate::storage::StorageError;
 
@@ -25,7 +24,7 @@ pub(super) fn from_journal(
     end: &mut EndFile,
     promised: &Promised,
     reaper: &Sender<Removed>,
-) -> Result<Option<(Arc<Database>, End)>, StorageError> {
+) -> Result<Option<Newest>, StorageError> {
     let Some(start) = end.record().journal else { return Ok(None) };
     let mut replay = Replay::new(start);
     let why = journal.read(start, &mut replay)?;
@@ -37,7 +36,7 @@ pub(super) fn from_journal(
     // Their entries are in the journal, or were truncated.
     for first in databases.beginning_at_or_after(start.first) {
         if last.is_some() && first != start.first {
-            return Err(journal.corrupt(stands_behind(start, first)));
+            return Err(journal.corrupt(later_database_message(start, first)));
         }
         if let Some(removed) = databases.remove(first)? {
             // If the reaper is gone, the next start deletes the directory.
@@ -59,11 +58,11 @@ pub(super) fn from_journal(
         database.reserve(&blocks)?;
         blocks.iter().try_for_each(|block| database.insert(block).map(drop))?;
     }
-    Ok(Some((database, End { last, committed: replay.committed })))
+    Ok(Some(Newest { database, end: End { last, committed: replay.committed } }))
 }
 
 /// The error message for a database that follows the journal's database.
-pub(super) fn stands_behind(start: JournalStart, first: u64) -> String {
+pub(super) fn later_database_message(start: JournalStart, first: u64) -> String {
     format!("it begins with {}, but a later database, {}, exists", start.first, name_of(first))
 }
 

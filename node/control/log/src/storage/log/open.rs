@@ -20,7 +20,7 @@ use super::writer::Writer;
 use crate::storage::StorageError;
 
 /// Progress is logged after this time, so that a slow start does not look like a hang.
-const QUIET: Duration = Duration::from_secs(2);
+const LOG_PROGRESS_AFTER: Duration = Duration::from_secs(2);
 
 /// Opens the log in `root` and removes what a crash left unfinished. Returns the writer, ready to be started.
 pub(super) fn open(
@@ -53,9 +53,10 @@ pub(super) fn open(
     let promised = Promised::new(&meta, recorded.as_ref().map(EndFile::record).unwrap_or_default());
     meta.vote = promised.last_vote(&meta)?;
     let mut journal = Journal::open(root, &options, Arc::clone(&counters))?;
-    let made = recorded.as_mut().map(|end| from_journal(&databases, &mut journal, end, &promised, &reaper));
+    let rebuilt =
+        recorded.as_mut().map(|end| from_journal(&databases, &mut journal, end, &promised, &reaper));
     progress.log("read the journal");
-    let newest = match made.transpose()?.flatten() {
+    let newest = match rebuilt.transpose()?.flatten() {
         Some(newest) => Some(newest),
         None => open_newest(&databases, &promised, &reaper, &progress)?,
     };
@@ -65,13 +66,13 @@ pub(super) fn open(
     progress.log("found the end of the log");
 
     // It may have just been removed.
-    let newest = newest.filter(|(database, _)| databases.newest() == Some(database.first()));
-    let durable = newest.as_ref().map(|(_, end)| end.last);
+    let newest = newest.filter(|newest| databases.newest() == Some(newest.database.first()));
+    let durable = newest.as_ref().map(|newest| newest.end.last);
     let last = durable.max(meta.purged);
-    let committed = newest.as_ref().and_then(|(_, end)| end.committed);
+    let committed = newest.as_ref().and_then(|newest| newest.end.committed);
     // The commit index may be ahead of this disk. All local entries up to it are committed.
     let committed = committed.max(promised.committed).max(meta.purged).min(last);
-    let current = newest.map(|(database, _)| database).filter(|newest| journal.has(newest.first()));
+    let current = newest.map(|newest| newest.database).filter(|newest| journal.has(newest.first()));
     if current.is_none() {
         journal.begin(JournalStart::new(last.map_or(0, |last| last.index + 1)));
     }
@@ -129,6 +130,7 @@ fn open_newest(
                 let what = "its last parts are missing, but it was durable: an acknowledged entry is lost";
                 return Err(database.corrupt(index.to_string(), what));
             }
+            // It was never acknowledged, so a crash interrupted its write.
             Some(index) => {
                 database.remove_unfinished(index)?;
                 tracing::warn!(database = first, index, "removed a partially written entry");
@@ -136,7 +138,7 @@ fn open_newest(
             None => {}
         }
         if let Some(end) = database.end()? {
-            return Ok(Some((database, end)));
+            return Ok(Some(Newest { database, end }));
         }
         if promised.reaches(first) {
             let what = "it is empty, but its entries were durable: acknowledged entries are lost";
@@ -154,11 +156,11 @@ fn open_newest(
 fn remove_trimmed(
     databases: &Databases,
     meta: &Meta,
-    end: Option<&Newest>,
+    newest: Option<&Newest>,
     reaper: &Sender<Removed>,
 ) -> Result<(), StorageError> {
     let Some(upto) = meta.history.and_then(|start| start.index.checked_sub(1)) else { return Ok(()) };
-    for first in databases.ending_at_or_before(upto, end.map(|(_, end)| end.last.index)) {
+    for first in databases.ending_at_or_before(upto, newest.map(|newest| newest.end.last.index)) {
         if let Some(removed) = databases.remove(first)? {
             discard(reaper, removed);
         }
@@ -168,7 +170,8 @@ fn remove_trimmed(
 
 /// The log must reach back to where the history begins.
 fn check_begin(databases: &Databases, meta: &Meta) -> Result<(), StorageError> {
-    if let (Some(begins), Some(oldest)) = (meta.first_index(), databases.oldest())
+    if let Some(begins) = meta.first_index()
+        && let Some(oldest) = databases.oldest()
         && oldest > begins
     {
         let what = format!(
@@ -192,7 +195,7 @@ struct Progress<'a> {
 impl Progress<'_> {
     fn log(&self, what: &str) {
         let took = self.begun.elapsed();
-        if took > QUIET {
+        if took > LOG_PROGRESS_AFTER {
             tracing::info!(path = %self.root.display(), ?took, "opening the log: {what}");
         }
     }

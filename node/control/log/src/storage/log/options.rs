@@ -80,4 +80,4 @@ impl fmt::Debug for Hooks {
 }
 
 /// The size of one background write. Appends share the disk with it, and wait about a millisecond at 250 MB/s.
-pub(super) const ASIDE_BYTES: usize = 256 << 10;
+pub(super) const BACKGROUND_WRITE_BYTES: usize = 256 << 10;

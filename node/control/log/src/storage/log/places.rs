@@ -62,7 +62,10 @@ pub(super) fn remove(dir: &Path) -> Result<(), StorageError> {
 pub(super) fn find(database: &Database, dir: &Path) -> Result<Vec<Place>, StorageError> {
     let mut blocks = HashMap::new();
     database.for_each_block(|key, value| {
-        blocks.insert(key.to_vec(), (value.len(), block::recorded_checksum(value), None));
+        blocks.insert(
+            key.to_vec(),
+            Wanted { length: value.len(), checksum: block::recorded_checksum(value), offset: None },
+        );
     })?;
     let data = dir.join("db");
     let mut file = File::open(&data).map_err(failed("open", &data))?;
@@ -73,16 +76,16 @@ pub(super) fn find(database: &Database, dir: &Path) -> Result<Vec<Place>, Storag
         if read.map_err(failed("read", &data))? == 0 {
             break;
         }
-        look_through(&piece, begins, &mut blocks);
+        scan_piece(&piece, begins, &mut blocks);
         // A block may span two pieces.
-        let drop = piece.len().saturating_sub(MAX_VALUE_BYTES);
-        piece.drain(..drop);
-        begins += drop as u64;
+        let scanned = piece.len().saturating_sub(MAX_VALUE_BYTES);
+        piece.drain(..scanned);
+        begins += scanned as u64;
     }
     let mut places: Vec<Place> = blocks
         .into_iter()
-        .filter_map(|(key, (length, _, offset))| {
-            let (first, part) = block::parse_key(&key)?;
+        .filter_map(|(key, Wanted { length, offset, .. })| {
+            let block::Key { index: first, part } = block::parse_key(&key)?;
             Some(Place { first, part, offset: offset?, length: length as u32 })
         })
         .collect();
@@ -90,21 +93,26 @@ pub(super) fn find(database: &Database, dir: &Path) -> Result<Vec<Place>, Storag
     Ok(places)
 }
 
-/// Length, recorded checksum and, once it is found, place of each block.
-type Blocks = HashMap<Vec<u8>, (usize, u32, Option<u64>)>;
+/// A block to be found in sled's file.
+struct Wanted {
+    length: usize,
+    checksum: u32,
+    /// `None` until it is found.
+    offset: Option<u64>,
+}
 
 /// Notes the places of the blocks in a piece of the file that begins at `begins`.
-fn look_through(piece: &[u8], begins: u64, blocks: &mut Blocks) {
+fn scan_piece(piece: &[u8], begins: u64, blocks: &mut HashMap<Vec<u8>, Wanted>) {
     let mut at = 0;
     while let Some(found) = piece[at..].iter().position(|byte| *byte == block::MAGIC[0]) {
         at += found;
         if let Some(key) = block::key_in(&piece[at..])
-            && let Some((length, checksum, place)) = blocks.get_mut(&key)
+            && let Some(Wanted { length, checksum, offset }) = blocks.get_mut(&key)
             && let Some(bytes) = piece.get(at..at + *length)
             && block::recorded_checksum(bytes) == *checksum
             && block::decode_header(&key, bytes).is_ok()
         {
-            *place = Some(begins + at as u64);
+            *offset = Some(begins + at as u64);
             at += *length;
         } else {
             at += 1;
@@ -147,18 +155,20 @@ impl Places {
     ///
     /// # Errors
     /// Returns the first problem.
-    pub(super) fn check(dir: &Path) -> Result<u64, String> {
-        let places = Self::open(dir).ok_or("it is unreadable or has an invalid header")?;
-        let length = places.records.metadata().map_err(|error| error.to_string())?.len();
+    pub(super) fn check(dir: &Path) -> io::Result<u64> {
+        let places =
+            Self::open(dir).ok_or_else(|| io::Error::other("it is unreadable or has an invalid header"))?;
+        let length = places.records.metadata()?.len();
         if length != (MAGIC.len() + RECORD_BYTES * places.count as usize) as u64 {
-            return Err(format!("it is truncated at {length} bytes"));
+            return Err(io::Error::other(format!("it is truncated at {length} bytes")));
         }
         let mut before = None;
         for at in 0..places.count {
-            let block = places.block(at).map_err(|error| format!("record {at}: {error}"))?;
+            let block =
+                places.block(at).map_err(|error| io::Error::other(format!("record {at}: {error}")))?;
             let key = Some((block.header.first, block.header.part));
             if key <= before {
-                return Err(format!("record {at} is out of order"));
+                return Err(io::Error::other(format!("record {at} is out of order")));
             }
             before = key;
         }

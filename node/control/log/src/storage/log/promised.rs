@@ -11,7 +11,10 @@ use crate::raft_types::{LogId, Vote};
 use crate::storage::StorageError;
 
 /// The newest database, and where it ends.
-pub(super) type Newest = (Arc<Database>, End);
+pub(super) struct Newest {
+    pub database: Arc<Database>,
+    pub end: End,
+}
 
 /// The recorded acknowledgements, which the log must contain.
 pub(super) struct Promised {
@@ -64,13 +67,14 @@ impl Promised {
     ) -> Result<(), StorageError> {
         let begins = meta.first_index().unwrap_or(0);
         let Some((index, term)) = self.durable.filter(|(index, _)| *index >= begins) else { return Ok(()) };
-        let last = newest.map(|(_, end)| end.last);
+        let last = newest.map(|newest| newest.end.last);
         let lost = |what: String| StorageError::CorruptLog {
             dir: databases.newest().map_or_else(|| root.to_owned(), |first| root.join(name_of(first))),
             key: index.to_string(),
             what: format!("{what}, but entries up to {index} were durable: acknowledged entries are lost"),
         };
-        let Some((last, (database, _))) = last.zip(newest).filter(|(last, _)| last.index >= index) else {
+        let Some((last, Newest { database, .. })) = last.zip(newest).filter(|(last, _)| last.index >= index)
+        else {
             let ends = last.map_or_else(|| "is empty".to_owned(), |last| format!("ends with {}", last.index));
             return Err(lost(format!("the log {ends}")));
         };

@@ -98,7 +98,7 @@ impl LogReader {
     /// If the disk fails.
     pub async fn first_within(&self, bytes: u64, upto: u64) -> Result<Option<u64>, StorageError> {
         self.shared.check()?;
-        self.blocking(move |shared| match &shared.backend {
+        self.read_disk(move |shared| match &shared.backend {
             Backend::Files(databases) => databases.first_within(bytes, upto),
             Backend::Memory(memory) => Ok(memory.first_within(bytes, upto)),
         })
@@ -112,7 +112,7 @@ impl LogReader {
     pub async fn find_places(&self) -> Result<bool, StorageError> {
         self.shared.check()?;
         let Some(committed) = self.shared.tail.committed() else { return Ok(false) };
-        self.blocking(move |shared| match &shared.backend {
+        self.read_disk(move |shared| match &shared.backend {
             Backend::Files(databases) => databases.find_places(committed.index),
             Backend::Memory(_) => Ok(false),
         })
@@ -136,7 +136,7 @@ impl LogReader {
             let disk = plan.disk.clone();
             let max_bytes = limit.unwrap_or(usize::MAX);
             let read = self
-                .blocking(move |shared| match &shared.backend {
+                .read_disk(move |shared| match &shared.backend {
                     Backend::Files(databases) => databases.read(disk.start, disk.end, max_bytes),
                     Backend::Memory(memory) => Ok(memory.read(disk, max_bytes)),
                 })
@@ -153,7 +153,7 @@ impl LogReader {
     }
 
     /// Runs something that reads the disk, off the runtime.
-    async fn blocking<T: Send + 'static>(
+    async fn read_disk<T: Send + 'static>(
         &self,
         read: impl FnOnce(&Shared) -> Result<T, StorageError> + Send + 'static,
     ) -> Result<T, StorageError> {

@@ -18,18 +18,24 @@ use super::stats::Counters;
 const PIECE_BYTES: u64 = 16 << 20;
 /// The deletion rate. The reaper pauses after each piece and database, so that fewer than 1% of appends are affected.
 /// RocksDB's `SstFileManager` does the same.
-const BYTES_A_SECOND: f64 = 100e6;
+const BYTES_PER_SECOND: f64 = 100e6;
 /// The reaper does not pause while more databases than this are queued, because their space may be needed. Space is
 /// thus freed within about two seconds.
 const BACKLOG: usize = 16;
 
+/// The running thread, and its queue.
+pub(super) struct ReaperThread {
+    pub removals: Sender<Removed>,
+    pub thread: JoinHandle<()>,
+}
+
 /// Starts the thread, which drains its queue and exits once the sender is dropped. The queue is bounded by the number
 /// of databases on disk, and the writer never waits for it.
-pub(super) fn start(counters: Arc<Counters>) -> io::Result<(Sender<Removed>, JoinHandle<()>)> {
+pub(super) fn start(counters: Arc<Counters>) -> io::Result<ReaperThread> {
     let (sender, removals) = channel();
     let reaper = Reaper { removals, waiting: VecDeque::new(), counters };
     let thread = thread::Builder::new().name("log-reaper".to_owned()).spawn(move || reaper.run())?;
-    Ok((sender, thread))
+    Ok(ReaperThread { removals: sender, thread })
 }
 
 struct Reaper {
@@ -70,7 +76,7 @@ impl Reaper {
             }
             let file = File::options().write(true).open(&path)?;
             let mut length = found.len();
-            while length > PIECE_BYTES && !self.is_closing() {
+            while length > PIECE_BYTES && !self.poll_closing() {
                 length -= PIECE_BYTES;
                 file.set_len(length)?;
                 self.pause_after(PIECE_BYTES);
@@ -81,13 +87,14 @@ impl Reaper {
     }
 
     fn pause_after(&mut self, bytes: u64) {
-        if !self.is_closing() && self.waiting.len() <= BACKLOG {
-            thread::sleep(Duration::from_secs_f64(bytes as f64 / BYTES_A_SECOND));
+        if !self.poll_closing() && self.waiting.len() <= BACKLOG {
+            thread::sleep(Duration::from_secs_f64(bytes as f64 / BYTES_PER_SECOND));
         }
     }
 
-    /// Whether the store is closing. It then waits for this thread, and there are no more appends.
-    fn is_closing(&mut self) -> bool {
+    /// Moves queued databases to `waiting`, and returns whether the store is closing.
+    /// It then waits for this thread, and there are no more appends.
+    fn poll_closing(&mut self) -> bool {
         loop {
             match self.removals.try_recv() {
                 Ok(removed) => self.waiting.push_back(removed),
@@ -128,7 +135,7 @@ mod tests {
             fs::create_dir(dir).unwrap();
             File::create(dir.join("db")).unwrap().set_len(bytes).unwrap();
         }
-        let (reaper, thread) = start(Arc::default()).unwrap();
+        let ReaperThread { removals: reaper, thread } = start(Arc::default()).unwrap();
         let began = Instant::now();
         for dir in dirs.clone() {
             assert!(reaper.send(Removed { dir, database: None }).is_ok());
@@ -136,7 +143,7 @@ mod tests {
         eventually_every(Duration::from_millis(1), "they are deleted", || {
             !dirs.iter().any(|dir| dir.exists())
         });
-        assert!(began.elapsed().as_secs_f64() >= 2.0 * bytes as f64 / BYTES_A_SECOND);
+        assert!(began.elapsed().as_secs_f64() >= 2.0 * bytes as f64 / BYTES_PER_SECOND);
         drop(reaper);
         thread.join().unwrap();
     }

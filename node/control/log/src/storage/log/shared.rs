@@ -76,10 +76,19 @@ impl Shared {
     }
 }
 
+/// Why a write of the log has failed.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum WriteFault {
+    #[error("{}", describe(.0))]
+    Storage(StorageError),
+    #[error("the log writer panicked: {0}")]
+    Panicked(String),
+}
+
 /// Runs `work` and turns a panic into an error: sled panics on some errors, and waiting callers must get a response.
-pub(super) fn guarded<T>(work: impl FnOnce() -> Result<T, StorageError>) -> Result<T, String> {
+pub(super) fn guarded<T>(work: impl FnOnce() -> Result<T, StorageError>) -> Result<T, WriteFault> {
     match catch_unwind(AssertUnwindSafe(work)) {
-        Ok(result) => result.map_err(|error| describe(&error)),
-        Err(panic) => Err(format!("the log writer panicked: {}", panic_message(panic.as_ref()))),
+        Ok(result) => result.map_err(WriteFault::Storage),
+        Err(panic) => Err(WriteFault::Panicked(panic_message(panic.as_ref()).to_owned())),
     }
 }

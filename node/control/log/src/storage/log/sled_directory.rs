@@ -76,7 +76,7 @@ pub(super) fn panic_message(panic: &(dyn Any + Send)) -> &str {
 }
 
 /// The longest wait for a dropped database handle to release its lock.
-const RELEASE: Duration = Duration::from_secs(5);
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// sled releases its file lock on a background thread shortly after the handle is dropped, so an immediate reopen would
 /// fail. The data directory's lock excludes other processes.
@@ -86,7 +86,8 @@ fn wait_until_released(data: &Path) -> Result<(), StorageError> {
     }
     let file = File::open(data).map_err(failed("open", data))?;
     let start = Instant::now();
-    while matches!(file.try_lock_shared(), Err(TryLockError::WouldBlock)) && start.elapsed() < RELEASE {
+    while matches!(file.try_lock_shared(), Err(TryLockError::WouldBlock)) && start.elapsed() < RELEASE_TIMEOUT
+    {
         std::thread::sleep(Duration::from_millis(1));
     }
     // Opening the database reports any other problem.

@@ -34,24 +34,24 @@ pub(super) struct Counters {
     appended_bytes: AtomicU64,
     databases_created: AtomicU64,
     databases_removed: AtomicU64,
-    pub(super) writer: AtWork,
-    pub(super) flusher: AtWork,
+    pub(super) writer: Activity,
+    pub(super) flusher: Activity,
 }
 
 /// When a thread last started work or made progress; `None` while it is idle.
 #[derive(Debug, Default)]
-pub(super) struct AtWork(Mutex<Option<Instant>>);
+pub(super) struct Activity(Mutex<Option<Instant>>);
 
-impl AtWork {
-    pub(super) fn begins(&self) {
+impl Activity {
+    pub(super) fn set_busy(&self) {
         *self.0.lock() = Some(Instant::now());
     }
 
-    pub(super) fn ends(&self) {
+    pub(super) fn set_idle(&self) {
         *self.0.lock() = None;
     }
 
-    fn gets_further(&self) {
+    fn note_progress(&self) {
         if let Some(since) = &mut *self.0.lock() {
             *since = Instant::now();
         }
@@ -60,20 +60,20 @@ impl AtWork {
 
 impl Counters {
     pub(super) fn unfinished_for(&self) -> Option<Duration> {
-        let begun = [&self.writer, &self.flusher].into_iter().filter_map(|at_work| *at_work.0.lock()).min();
+        let begun = [&self.writer, &self.flusher].into_iter().filter_map(|activity| *activity.0.lock()).min();
         begun.map(|since| since.elapsed())
     }
 
     pub(super) fn synced(&self, took: Duration) {
         self.fsyncs.fetch_add(1, Ordering::Relaxed);
         self.fsync_nanos.fetch_add(took.as_nanos() as u64, Ordering::Relaxed);
-        self.gets_further();
+        self.note_progress();
     }
 
     /// Records progress. A slow disk progresses with each fsync or flush, unlike a hung one.
-    pub(super) fn gets_further(&self) {
-        self.writer.gets_further();
-        self.flusher.gets_further();
+    pub(super) fn note_progress(&self) {
+        self.writer.note_progress();
+        self.flusher.note_progress();
     }
 
     pub(super) fn appended(&self, entries: u64, bytes: u64) {

@@ -17,8 +17,10 @@ use super::memory_disk::MemoryDisk;
 use super::meta::HistoryStart;
 use super::options::LogOptions;
 use super::reader::LogReader;
+use super::reaper::ReaperThread;
 use super::shared::{Backend, Shared};
 use super::stats::{Counters, LogStats};
+use super::tail::Truncation;
 use super::writer::{Append, Done, Operation, QUEUE};
 use super::{databases, memory_writer, open, reaper};
 use crate::raft_types::{LogEntry, LogId, TypeConfig, Vote};
@@ -50,7 +52,7 @@ impl LogStore {
     /// of this program wrote it.
     pub fn open(dir: &Path, options: LogOptions) -> Result<Self, StorageError> {
         let counters = Arc::new(Counters::default());
-        let (removals, reaper) =
+        let ReaperThread { removals, thread: reaper } =
             reaper::start(Arc::clone(&counters)).map_err(failed("start a thread for", dir))?;
         let writer = open::open(dir, options.clone(), counters, removals)?;
         let shared = Arc::clone(&writer.shared);
@@ -108,11 +110,11 @@ impl LogStore {
     /// On an I/O error, now or earlier.
     pub async fn adopt(&self, fetched: FetchedLog) -> Result<Option<FetchedLog>, StorageError> {
         self.shared.check()?;
-        let Ok(place) = self.operations.reserve().await else {
+        let Ok(permit) = self.operations.reserve().await else {
             return Err(self.gone());
         };
         let (adopted, outcome) = oneshot::channel();
-        place.send(Operation::Adopt { fetched: Box::new(fetched), adopted });
+        permit.send(Operation::Adopt { fetched: Box::new(fetched), adopted });
         outcome.await.unwrap_or_else(|_| Err(self.gone()))
     }
 
@@ -155,14 +157,14 @@ impl LogStore {
     /// Queues an operation, if there is one, and waits for it. It is built only after a queue slot is reserved, so
     /// cancelling earlier has no effect.
     async fn perform(&self, operation: impl FnOnce(Done) -> Option<Operation>) -> Result<(), StorageError> {
-        let Ok(place) = self.operations.reserve().await else {
+        let Ok(permit) = self.operations.reserve().await else {
             return Err(self.gone());
         };
         let (done, outcome) = oneshot::channel();
         {
             let _turn = self.turn.lock();
             let Some(operation) = operation(done) else { return Ok(()) };
-            place.send(operation);
+            permit.send(operation);
         }
         outcome.await.unwrap_or_else(|_| Err(self.gone()))
     }
@@ -182,7 +184,7 @@ impl LogStore {
             return Err((error, callback));
         }
         // Reserve the slot first, so that cancelling here has no effect.
-        let Ok(place) = self.operations.reserve().await else {
+        let Ok(permit) = self.operations.reserve().await else {
             return Err((self.gone(), callback));
         };
         let mut callback = Some(callback);
@@ -191,7 +193,7 @@ impl LogStore {
                 if planted(Bug::AckBeforeFlush) {
                     std::mem::replace(&mut callback, IOFlushed::noop()).io_completed(Ok(()));
                 }
-                place.send(Operation::Append(Append { entries, number, callback }));
+                permit.send(Operation::Append(Append { entries, number, callback }));
             }
         });
         match (queued, callback) {
@@ -206,8 +208,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 
     async fn get_log_state(&mut self) -> Result<LogState<TypeConfig>, io::Error> {
         self.shared.check()?;
-        let (last_purged_log_id, last_log_id) = self.shared.tail.bounds();
-        Ok(LogState { last_purged_log_id, last_log_id })
+        Ok(self.shared.tail.log_state())
     }
 
     async fn get_log_reader(&mut self) -> LogReader {
@@ -250,7 +251,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     async fn truncate_after(&mut self, last_log_id: Option<LogId>) -> Result<(), io::Error> {
         self.shared.check()?;
         let truncate = |done| {
-            let (from, after) = self.shared.tail.truncate(last_log_id)?;
+            let Truncation { from, after } = self.shared.tail.truncate(last_log_id)?;
             Some(Operation::Truncate { from, after, done })
         };
         Ok(self.perform(truncate).await?)

@@ -6,11 +6,11 @@
 use std::collections::VecDeque;
 use std::ops::Range;
 
-use openraft::EntryPayload;
+use openraft::{EntryPayload, LogState};
 use parking_lot::Mutex;
 
 use super::block;
-use crate::raft_types::{LogEntry, LogId, Vote};
+use crate::raft_types::{LogEntry, LogId, TypeConfig, Vote};
 use crate::storage::StorageError;
 
 struct Cached {
@@ -89,6 +89,14 @@ pub(super) enum Reads {
     Raft,
     /// A reader of the history, which is kept for longer.
     History,
+}
+
+/// What a truncation must remove from the disk.
+pub(super) struct Truncation {
+    /// The first index to remove.
+    pub from: u64,
+    /// The new last log id.
+    pub after: Option<LogId>,
 }
 
 /// What a purge means for the history.
@@ -194,9 +202,8 @@ impl Tail {
         state.trim(self.cache_limit);
     }
 
-    /// Makes the entries after `after` unreadable. Returns the first index to remove from disk and the new last log id,
-    /// or `None` if there is nothing to remove.
-    pub(super) fn truncate(&self, after: Option<LogId>) -> Option<(u64, Option<LogId>)> {
+    /// Makes the entries after `after` unreadable. `None` if there is nothing to remove.
+    pub(super) fn truncate(&self, after: Option<LogId>) -> Option<Truncation> {
         let mut state = self.state.lock();
         let from = after.map_or(0, |id| id.index + 1).max(state.first);
         if from >= state.next_index() {
@@ -209,7 +216,7 @@ impl Tail {
             }
         }
         state.last = if from == state.first { state.purged } else { after };
-        Some((from, state.last))
+        Some(Truncation { from, after: state.last })
     }
 
     /// Makes the entries up to `upto` unreadable for Raft. `None` if they are already.
@@ -281,9 +288,9 @@ impl Tail {
     }
 
     /// The purged and the last log id.
-    pub(super) fn bounds(&self) -> (Option<LogId>, Option<LogId>) {
+    pub(super) fn log_state(&self) -> LogState<TypeConfig> {
         let state = self.state.lock();
-        (state.purged, state.last)
+        LogState { last_purged_log_id: state.purged, last_log_id: state.last }
     }
 
     /// The indexes that can be read.

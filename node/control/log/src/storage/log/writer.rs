@@ -132,11 +132,12 @@ impl Writer {
                     self.finish(done);
                     return refuse(&mut queue, waiting, "it was shut down");
                 }
-                self.shared.counters.writer.begins();
+                self.shared.counters.writer.set_busy();
                 let performed = self.perform(operation, &mut waiting);
-                self.shared.counters.writer.ends();
+                self.shared.counters.writer.set_idle();
                 if let Err(cause) = performed {
                     tracing::error!(cause, "cannot write the log; this node must stop");
+                    // Dropping a sled database flushes it, which would retry the failed write.
                     self.databases.abandon();
                     std::mem::forget((self.meta, self.current));
                     return refuse(&mut queue, waiting, &cause);
@@ -151,7 +152,7 @@ impl Writer {
     fn perform(&mut self, operation: Operation, waiting: &mut VecDeque<Operation>) -> Result<(), String> {
         match operation {
             Operation::Append(append) => self.perform_appends(append, waiting),
-            Operation::SaveVote { vote, done } => self.answer(done, |writer| {
+            Operation::SaveVote { vote, done } => self.attempt_and_notify(done, |writer| {
                 writer.meta.save_vote(vote)?;
                 writer.end.note(writer.end_record())?;
                 writer.shared.tail.set_vote(vote);
@@ -161,17 +162,19 @@ impl Writer {
                 Ok(())
             }),
             Operation::Truncate { from, after, done } => {
-                self.answer(done, |writer| writer.truncate(from, after))
+                self.attempt_and_notify(done, |writer| writer.truncate(from, after))
             }
-            Operation::Purge { upto, purge, done } => self.answer(done, |writer| writer.purge(upto, purge)),
-            Operation::Trim { start, done } => self.answer(done, |writer| writer.trim(start)),
+            Operation::Purge { upto, purge, done } => {
+                self.attempt_and_notify(done, |writer| writer.purge(upto, purge))
+            }
+            Operation::Trim { start, done } => self.attempt_and_notify(done, |writer| writer.trim(start)),
             Operation::Adopt { fetched, adopted } => {
-                let mut took = false;
+                let mut is_adopted = false;
                 let result = self.attempt(|writer| {
-                    took = writer.adopt(&fetched)?;
+                    is_adopted = writer.adopt(&fetched)?;
                     Ok(())
                 });
-                let response = result.clone().map(|()| (!took).then_some(*fetched));
+                let response = result.clone().map(|()| (!is_adopted).then_some(*fetched));
                 // The caller may be gone. The adoption still holds.
                 let _ = adopted.send(response.map_err(|cause| StorageError::Stopped { cause }));
                 result
@@ -201,7 +204,8 @@ impl Writer {
         self.attempt(|writer| writer.keep(group))
     }
 
-    fn answer(
+    /// Runs `work`, and sends its result to the caller.
+    fn attempt_and_notify(
         &mut self,
         done: Done,
         work: impl FnOnce(&mut Self) -> Result<(), StorageError>,
@@ -218,7 +222,8 @@ impl Writer {
         let result = guarded(|| {
             self.shared.check()?;
             work(self)
-        });
+        })
+        .map_err(|fault| fault.to_string());
         if let Err(cause) = &result {
             self.shared.stop(cause);
         }
@@ -229,7 +234,9 @@ impl Writer {
     fn write(&mut self, group: &Group) -> Result<(), StorageError> {
         let entries = || group.appends.iter().flatten();
         let blocks = group.blocks()?;
-        if let (Some(first), Some(last)) = (blocks.first(), entries().next_back()) {
+        if let Some(first) = blocks.first()
+            && let Some(last) = entries().next_back()
+        {
             // A log that is empty may begin anywhere.
             if self.current.is_none() && self.journal.start().first != first.first {
                 self.begin_journal(first.first)?;

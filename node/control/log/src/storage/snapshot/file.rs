@@ -10,7 +10,7 @@ use bytes::Bytes;
 use sandkeeper_async::try_blocking;
 
 use super::SnapshotId;
-use super::format::{self, CHUNK_BYTES, END_BYTES, FIXED_BYTES, Invalid};
+use super::format::{self, CHUNK_BYTES, END_BYTES, FIXED_BYTES, FormatError};
 use crate::storage::StorageError;
 use crate::storage::files::failed;
 
@@ -61,7 +61,8 @@ impl SnapshotFile {
         format::check_header(&fixed, &start, &header).map_err(|e| invalid(path, FIXED_BYTES as u64, e))?;
         let mut end = [0; END_BYTES];
         file.read_exact_at(&mut end, end_at).map_err(failed("read", path))?;
-        let (body_bytes, digest) = format::decode_end(&end).map_err(|e| invalid(path, end_at, e))?;
+        let format::Trailer { body_bytes, digest } =
+            format::decode_end(&end).map_err(|e| invalid(path, end_at, e))?;
         let path = path.to_owned();
         let id = fixed.id;
         Ok(Self { inner: Arc::new(Inner { path, file, id, length, body_bytes, digest, header }) })
@@ -250,11 +251,11 @@ impl Read for SnapshotBody {
     }
 }
 
-fn invalid(path: &Path, offset: u64, invalid: Invalid) -> StorageError {
+fn invalid(path: &Path, offset: u64, invalid: FormatError) -> StorageError {
     let path = path.to_owned();
     match invalid {
-        Invalid::Corrupt(what) => StorageError::CorruptFile { path, offset, what },
-        Invalid::Newer(found) => {
+        FormatError::Corrupt(what) => StorageError::CorruptFile { path, offset, what },
+        FormatError::Newer(found) => {
             StorageError::NewerFormat { path, found: found.into(), supported: format::VERSION.into() }
         }
     }

@@ -35,7 +35,7 @@ pub(super) struct Fixed {
 
 /// Why a file is not a snapshot.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Invalid {
+pub(super) enum FormatError {
     /// A later version of this program wrote it.
     Newer(u16),
     /// It is corrupt.
@@ -57,39 +57,49 @@ pub(super) fn encode_start(id: SnapshotId, header: &[u8]) -> Vec<u8> {
 }
 
 /// Reads the fixed bytes.
-pub(super) fn decode_fixed(bytes: &[u8; FIXED_BYTES]) -> Result<Fixed, Invalid> {
+pub(super) fn decode_fixed(bytes: &[u8; FIXED_BYTES]) -> Result<Fixed, FormatError> {
     if bytes[..6] != MAGIC {
-        return Err(Invalid::Corrupt("it does not begin with the magic bytes of a snapshot".to_owned()));
+        return Err(FormatError::Corrupt("it does not begin with the magic bytes of a snapshot".to_owned()));
     }
     let version = u16::from_le_bytes([bytes[6], bytes[7]]);
     if version > VERSION {
-        return Err(Invalid::Newer(version));
+        return Err(FormatError::Newer(version));
     }
     let header_bytes = u32_at(bytes, 24);
     if header_bytes as usize > MAX_HEADER_BYTES {
-        return Err(Invalid::Corrupt(format!("invalid header length of {header_bytes} bytes")));
+        return Err(FormatError::Corrupt(format!("invalid header length of {header_bytes} bytes")));
     }
     let id = SnapshotId { index: u64_at(bytes, 8), term: u64_at(bytes, 16) };
     Ok(Fixed { id, header_bytes, crc: u32_at(bytes, 28) })
 }
 
 /// Verifies the header with the fixed bytes before it.
-pub(super) fn check_header(fixed: &Fixed, bytes: &[u8; FIXED_BYTES], header: &[u8]) -> Result<(), Invalid> {
+pub(super) fn check_header(
+    fixed: &Fixed,
+    bytes: &[u8; FIXED_BYTES],
+    header: &[u8],
+) -> Result<(), FormatError> {
     if start_crc(&bytes[..28], header) == fixed.crc {
         Ok(())
     } else {
-        Err(Invalid::Corrupt("the checksum of its header is wrong".to_owned()))
+        Err(FormatError::Corrupt("the checksum of its header is wrong".to_owned()))
     }
 }
 
-/// Decodes the trailer: the body's length and the hash.
-pub(super) fn decode_end(bytes: &[u8; END_BYTES]) -> Result<(u64, [u8; 32]), Invalid> {
+/// The end of a file.
+pub(super) struct Trailer {
+    pub body_bytes: u64,
+    /// The hash of all that precedes it.
+    pub digest: [u8; 32],
+}
+
+pub(super) fn decode_end(bytes: &[u8; END_BYTES]) -> Result<Trailer, FormatError> {
     if u32_at(bytes, 0) != 0 {
-        return Err(Invalid::Corrupt("it is truncated: the end marker is missing".to_owned()));
+        return Err(FormatError::Corrupt("it is truncated: the end marker is missing".to_owned()));
     }
-    let mut hash = [0; 32];
-    hash.copy_from_slice(&bytes[12..]);
-    Ok((u64_at(bytes, 4), hash))
+    let mut digest = [0; 32];
+    digest.copy_from_slice(&bytes[12..]);
+    Ok(Trailer { body_bytes: u64_at(bytes, 4), digest })
 }
 
 pub(super) fn crc(bytes: &[u8]) -> u32 {

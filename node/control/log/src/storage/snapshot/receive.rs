@@ -109,7 +109,7 @@ impl SnapshotReceiver {
             return Err(ReceiveError::TooLong { length: self.inner.length });
         }
         let inner = Arc::clone(&self.inner);
-        self.blocking(move || inner.write(offset, &chunk)).await?;
+        self.write_disk(move || inner.write(offset, &chunk)).await?;
         self.offset = end;
         Ok(())
     }
@@ -129,10 +129,11 @@ impl SnapshotReceiver {
             return Err(ReceiveError::Incomplete { received, length });
         }
         let inner = Arc::clone(&self.inner);
-        self.blocking(move || inner.finish(check)).await
+        self.write_disk(move || inner.finish(check)).await
     }
 
-    async fn blocking<T: Send + 'static>(
+    /// Runs `work` on a blocking thread. If that thread fails, the error names the file.
+    async fn write_disk<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> Result<T, ReceiveError> + Send + 'static,
     ) -> Result<T, ReceiveError> {

@@ -28,7 +28,7 @@ pub(super) fn compressed(body: &[u8]) -> Option<Vec<u8>> {
         return None;
     }
     WORKSPACE.with_borrow_mut(|(table, output)| {
-        // There is room for any body, so it does not fail.
+        // The buffer fits any body, so it does not fail.
         let length = compress_into_with_table(body, output, table).ok()?;
         let size = (body.len() as u32).to_le_bytes();
         (size.len() + length < body.len()).then(|| [&size[..], &output[..length]].concat())

@@ -48,7 +48,7 @@ fn a_lost_slot_leaves_the_previous_record() {
             Err(SlotError::Newer(_)) => assert!(in_version, "bit {bit}"),
             Err(error) => panic!("bit {bit}: {error:?}"),
             Ok(found) => {
-                let (at, _) = found.damaged.unwrap();
+                let at = found.damaged.unwrap().offset;
                 assert_eq!(at as usize, bit / 8 / 512 * 512);
                 let lost_newest = at == 0;
                 assert_eq!(found.record, record(if lost_newest { 7 } else { 8 }), "bit {bit}");

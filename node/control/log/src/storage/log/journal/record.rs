@@ -75,7 +75,7 @@ pub(in super::super) fn encode_blocks(blocks: &[EncodedBlock], salt: u64, number
     finish(BLOCKS, salt, number, out);
 }
 
-/// The same for a truncation.
+/// Replaces the content of `out` with the record of a truncation, padded to whole sectors.
 pub(in super::super) fn encode_truncation(from: u64, salt: u64, number: u64, out: &mut Vec<u8>) {
     begin(out);
     out.put_u64_le(from);

@@ -142,7 +142,7 @@ fn fuzz_places() {
     fs::write(dir.path().join("db"), data.concat()).unwrap();
     let (mut sample, mut offset) = (b"SKLP\x01\0\0\0".to_vec(), 0_u64);
     for value in &data {
-        let (first, part) = block::parse_key(&block::key_in(value).unwrap()).unwrap();
+        let block::Key { index: first, part } = block::parse_key(&block::key_in(value).unwrap()).unwrap();
         sample.extend_from_slice(&first.to_le_bytes());
         sample.extend_from_slice(&[part.to_le_bytes(), [0, 0]].concat());
         sample.extend_from_slice(&offset.to_le_bytes());
@@ -150,7 +150,7 @@ fn fuzz_places() {
         offset += value.len() as u64;
     }
     fs::write(dir.path().join("places"), &sample).unwrap();
-    assert_eq!(Places::check(dir.path()), Ok(data.len() as u64));
+    assert_eq!(Places::check(dir.path()).unwrap(), data.len() as u64);
     fuzz!("places", [sample], |bytes: &[u8]| {
         fs::write(dir.path().join("places"), bytes).unwrap();
         let Some(places) = Places::open(dir.path()) else { return false };
