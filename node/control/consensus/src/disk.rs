@@ -6,18 +6,19 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use sandkeeper_control_log::raft_types::{Member, NodeId};
-#[doc(hidden)]
-pub use sandkeeper_control_log::storage::space::{
-    DiskSpace, DiskUsage as Room, LOW_WATER, LowDisks, LowNode,
-};
 use sandkeeper_proto::internal::DiskRequest;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 use tracing::{info, warn};
 
 use crate::raft::node::RaftNode;
-use crate::raft::peers::reason;
+use crate::raft::peers::{CallError, call_within};
+
+#[doc(hidden)]
+pub use sandkeeper_control_log::storage::space::{
+    DiskSpace, DiskUsage as Room, LOW_WATER, LowDisks, LowNode,
+};
 
 /// The interval between surveys. Far less than the low-water mark is written in this time.
 const INTERVAL: Duration = Duration::from_secs(2);
@@ -26,9 +27,9 @@ const TIMEOUT: Duration = Duration::from_secs(1);
 /// The deadline of a leadership transfer. The next survey tries again.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(5);
 /// A voter is logged as silent after this time, which is longer than a restart.
-const SILENT: Duration = Duration::from_secs(10);
+const SILENT_AFTER: Duration = Duration::from_secs(10);
 /// The interval at which a silent voter is logged again.
-const LOG_AGAIN: Duration = Duration::from_mins(10);
+const LOG_INTERVAL: Duration = Duration::from_mins(10);
 
 /// Tracks which voters' disks are low while this node leads, until `stop`.
 pub async fn keep(raft: RaftNode, stop: CancellationToken) {
@@ -57,9 +58,16 @@ pub async fn keep(raft: RaftNode, stop: CancellationToken) {
     }
 }
 
-/// The silent voters: when each fell silent, and when that was last logged.
+/// The voters that do not respond.
 #[derive(Default)]
-struct Silence(BTreeMap<NodeId, (Instant, Option<Instant>)>);
+struct Silence {
+    voters: BTreeMap<NodeId, SilentVoter>,
+}
+
+struct SilentVoter {
+    since: Instant,
+    logged: Option<Instant>,
+}
 
 impl Silence {
     /// Logs a silent voter after a while and then periodically, because one more failure may stop the cluster. Returns whether
@@ -68,17 +76,19 @@ impl Silence {
         &mut self,
         id: NodeId,
         name: &str,
-        answer: &Result<Option<LowNode>, String>,
+        response: &Result<Option<LowNode>, String>,
         now: Instant,
     ) -> bool {
-        let Err(why) = answer else {
-            if let Some((since, Some(_))) = self.0.remove(&id) {
+        let Err(why) = response else {
+            let was_silent = self.voters.remove(&id);
+            if let Some(SilentVoter { since, logged: Some(_) }) = was_silent {
                 info!(node = name, "voter is responding again after {} s", (now - since).as_secs());
             }
             return false;
         };
-        let (since, logged) = self.0.entry(id).or_insert((now, None));
-        let is_due = now - *since >= SILENT && logged.is_none_or(|logged| now - logged >= LOG_AGAIN);
+        let SilentVoter { since, logged } =
+            self.voters.entry(id).or_insert(SilentVoter { since: now, logged: None });
+        let is_due = now - *since >= SILENT_AFTER && logged.is_none_or(|logged| now - logged >= LOG_INTERVAL);
         if is_due {
             *logged = Some(now);
             warn!(
@@ -114,31 +124,27 @@ async fn survey(raft: &RaftNode, silence: &mut Silence) -> Vec<NodeId> {
     let asked = others.map(|(id, member)| async move { (id, member, ask(raft, id, member).await) });
     let mut low = Vec::new();
     let mut with_space = Vec::new();
-    for (id, member, answer) in join_all(asked).await {
-        silence.note(id, &member.name, &answer, Instant::now());
-        match answer {
+    for (id, member, response) in join_all(asked).await {
+        silence.note(id, &member.name, &response, Instant::now());
+        match response {
             Ok(Some(node)) => low.push(node),
             Ok(None) => with_space.push(id),
             Err(_) => {}
         }
     }
-    silence.0.retain(|id, _| voters.contains(id));
-    let lows = low.len() + usize::from(raft.disk_space().room().low);
+    silence.voters.retain(|id, _| voters.contains(id));
+    let low_count = low.len() + usize::from(raft.disk_space().room().low);
     raft.disk_space().note_others(voters.len(), low);
-    if 2 * lows < voters.len() { with_space } else { Vec::new() }
+    if 2 * low_count < voters.len() { with_space } else { Vec::new() }
 }
 
 /// Returns the voter if its disk is low, or the reason why it did not respond.
 async fn ask(raft: &RaftNode, id: NodeId, member: &Member) -> Result<Option<LowNode>, String> {
-    let client = raft.peers().client(&member.peer_address, Some(id));
-    let mut client = client.map_err(|error| error.to_string())?;
-    let answer = timeout(TIMEOUT, client.disk(DiskRequest {})).await;
-    let answer = answer
-        .map_err(|_| "timed out waiting for a response".to_owned())?
-        .map_err(|status| reason(&status))?
-        .into_inner();
-    let low = LowNode { node: member.name.clone(), free: answer.free_bytes, mark: answer.low_water_bytes };
-    Ok(answer.low.then_some(low))
+    let mut client = raft.peers().client(&member.peer_address, Some(id)).map_err(CallError::from)?;
+    let response = call_within(TIMEOUT, client.disk(DiskRequest {})).await?;
+    let low =
+        LowNode { node: member.name.clone(), free: response.free_bytes, mark: response.low_water_bytes };
+    Ok(response.low.then_some(low))
 }
 
 #[cfg(test)]
@@ -149,13 +155,13 @@ mod tests {
     fn a_silent_voter_is_logged_periodically() {
         let mut silence = Silence::default();
         let begun = Instant::now();
-        let mut said = |seconds: u64, answer: &Result<Option<LowNode>, String>| {
-            silence.note(2, "node-2", answer, begun + Duration::from_secs(seconds))
+        let mut said = |seconds: u64, response: &Result<Option<LowNode>, String>| {
+            silence.note(2, "node-2", response, begun + Duration::from_secs(seconds))
         };
         let silent = Err("connection refused".to_owned());
-        let answers = Ok(None);
+        let responses = Ok(None);
         assert_eq!([0, 8, 10, 12, 300].map(|at| said(at, &silent)), [false, false, true, false, false]);
-        assert!(said(610, &silent) && !said(612, &answers));
+        assert!(said(610, &silent) && !said(612, &responses));
         assert_eq!([614, 622, 624].map(|at| said(at, &silent)), [false, false, true], "it counts anew");
     }
 }

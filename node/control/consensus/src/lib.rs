@@ -61,7 +61,7 @@
 )]
 
 pub mod clock;
-pub use sandkeeper_control_settings as config;
+
 pub mod disk;
 pub mod history;
 pub mod metrics;

@@ -1,13 +1,13 @@
 //! This machine's wall clock.
 
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 use sandkeeper_statemachine::Timestamp;
+use sandkeeper_system::unix_time;
 
 /// This machine's wall clock.
 pub fn wall() -> Timestamp {
-    let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    Timestamp(nanos(since_epoch)).plus(wrong_by())
+    Timestamp(unix_time::now_nanos()).plus(wrong_by())
 }
 
 /// The offset of this node's wall clock in cluster tests, from `SANDKEEPER_TEST_CLOCK_WRONG_BY_SECONDS`. Release builds ignore
@@ -20,7 +20,7 @@ fn wrong_by() -> i64 {
             let text = std::env::var("SANDKEEPER_TEST_CLOCK_WRONG_BY_SECONDS").ok()?;
             text.parse::<i64>().ok()
         };
-        SECONDS.get_or_init(|| read().unwrap_or(0)).saturating_mul(1_000_000_000)
+        SECONDS.get_or_init(|| read().unwrap_or(0)).saturating_mul(sandkeeper_vocabulary::nanos::SECOND)
     }
     #[cfg(not(debug_assertions))]
     0

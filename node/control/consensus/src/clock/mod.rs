@@ -18,18 +18,20 @@ use nix::time::{ClockId, clock_gettime};
 use parking_lot::Mutex;
 use sandkeeper_control_log::raft_types::NodeId;
 use sandkeeper_statemachine::{Term, Timestamp};
-pub use survey::keep;
+use sandkeeper_vocabulary::nanos::SECOND;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::wall_clock::{nanos, wall};
 
+pub use survey::{ClockMetrics, keep};
+
 /// The slew rate is at most one part in this many: correcting a second takes twenty. Time keeps advancing.
 const SLEW: i64 = 20;
 
 /// The nanoseconds that this machine has been suspended since boot, which the monotonic clock omits.
-fn asleep() -> i64 {
-    let read = |clock| clock_gettime(clock).map_or(0, |time| time.tv_sec() * 1_000_000_000 + time.tv_nsec());
+fn suspended_nanos() -> i64 {
+    let read = |clock| clock_gettime(clock).map_or(0, |time| time.tv_sec() * SECOND + time.tv_nsec());
     let monotonic = read(ClockId::CLOCK_MONOTONIC);
     read(ClockId::CLOCK_BOOTTIME).saturating_sub(monotonic)
 }
@@ -87,7 +89,7 @@ impl LeaderClock {
     fn start(not_before: Timestamp) -> Self {
         let course = Course { time: wall().max(not_before).0, at: Instant::now(), owed: 0 };
         Self {
-            state: Arc::new(watch::channel(State { course, agreed: false, asleep: asleep() }).0),
+            state: Arc::new(watch::channel(State { course, agreed: false, asleep: suspended_nanos() }).0),
             not_before,
         }
     }
@@ -112,7 +114,8 @@ impl LeaderClock {
     fn agree(&self, right: Timestamp) {
         let now = Instant::now();
         self.state.send_modify(|state| {
-            let slept = asleep() - std::mem::replace(&mut state.asleep, asleep());
+            let slept = suspended_nanos() - state.asleep;
+            state.asleep = suspended_nanos();
             state.course = if state.agreed {
                 state.course.wake(slept, right.0, now).toward(right.0, now)
             } else {
@@ -128,9 +131,16 @@ impl LeaderClock {
 #[derive(Clone, Debug, Default)]
 pub struct Clocks {
     newest: Arc<Mutex<Option<(Term, LeaderClock)>>>,
-    skews: Arc<Mutex<(Term, BTreeMap<NodeId, f64>)>>,
+    skews: Arc<Mutex<Skews>>,
     /// The offset that the last survey of a term has asked for.
     correction: watch::Sender<Option<(Term, i64)>>,
+}
+
+/// How far each voter was ahead of the agreed time, in the last survey of a term.
+#[derive(Debug, Default)]
+struct Skews {
+    term: Term,
+    seconds: BTreeMap<NodeId, f64>,
 }
 
 impl Clocks {
@@ -151,7 +161,7 @@ impl Clocks {
     /// `term`. Empty before the first survey of that term.
     pub fn skews(&self, term: Term) -> BTreeMap<NodeId, f64> {
         let skews = self.skews.lock();
-        if skews.0 == term { skews.1.clone() } else { BTreeMap::new() }
+        if skews.term == term { skews.seconds.clone() } else { BTreeMap::new() }
     }
 
     /// Waits for a survey of `term` that asks for a correction, and returns the new offset of the timeline in nanoseconds.
@@ -173,7 +183,7 @@ impl Clocks {
     }
 
     fn note_skews(&self, term: Term, skews: BTreeMap<NodeId, f64>) {
-        *self.skews.lock() = (term, skews);
+        *self.skews.lock() = Skews { term, seconds: skews };
     }
 }
 
@@ -181,10 +191,9 @@ impl Clocks {
 mod tests {
     use std::time::Duration;
 
-    use super::*;
+    use sandkeeper_vocabulary::nanos::HOUR;
 
-    const SECOND: i64 = 1_000_000_000;
-    const HOUR: i64 = 3_600 * SECOND;
+    use super::*;
 
     #[test]
     fn a_term_has_one_clock_which_does_not_fall_behind_the_history() {

@@ -1,10 +1,11 @@
 //! The survey of the other voters' clocks.
 
-use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
+use prometheus_client::metrics::gauge::Gauge;
 use sandkeeper_control_log::raft_types::{NodeId, StoredMembership, name_of};
 use sandkeeper_failpoints::{Mark, mark};
 use sandkeeper_proto::internal::ClockRequest;
@@ -14,7 +15,6 @@ use tokio_util::sync::CancellationToken;
 use tracing::{debug, warn};
 
 use super::Clocks;
-use crate::metrics::Metrics;
 use crate::raft::node::RaftNode;
 use crate::raft::while_leading;
 use crate::wall_clock::{nanos, wall};
@@ -25,13 +25,21 @@ const INTERVAL: Duration = Duration::from_secs(1);
 /// The least time between two warnings about skewed clocks.
 const WARNING_INTERVAL: Duration = Duration::from_secs(10);
 /// The timeout for a majority. A leader without one decides nothing anyway.
-const TIMEOUT: Duration = Duration::from_secs(1);
+const MAJORITY_TIMEOUT: Duration = Duration::from_secs(1);
 /// The extra wait for the remaining voters, whose clocks improve the median.
 const MINORITY_WAIT: Duration = Duration::from_millis(50);
 /// The retry delay after a survey without a majority.
-const PAUSE: Duration = Duration::from_millis(100);
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// A larger skew is logged: NTP keeps machines within milliseconds.
-const NOTICEABLE: Duration = Duration::from_secs(1);
+const NOTICEABLE_SKEW: Duration = Duration::from_secs(1);
+
+/// The results of this node's last survey as leader.
+pub struct ClockMetrics {
+    /// How far this node's clock is ahead of the agreed time.
+    pub skew_seconds: Gauge<f64, AtomicU64>,
+    /// How far the cluster's time is ahead of the voters' clocks.
+    pub time_error_seconds: Gauge<f64, AtomicU64>,
+}
 
 /// How far a voter's clock is ahead of this node's, nanoseconds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -41,23 +49,24 @@ struct Reading {
 }
 
 /// Agrees on the time in each term in which this node leads, and keeps correcting it until `stop`.
-pub async fn keep(raft: RaftNode, clocks: Clocks, metrics: Arc<Metrics>, stop: CancellationToken) {
+pub async fn keep(raft: RaftNode, clocks: Clocks, metrics: ClockMetrics, stop: CancellationToken) {
     while_leading(raft.leadership(), &stop, |term| survey_periodically(&raft, &clocks, &metrics, term)).await;
 }
 
-async fn survey_periodically(raft: &RaftNode, clocks: &Clocks, metrics: &Metrics, term: u64) {
+async fn survey_periodically(raft: &RaftNode, clocks: &Clocks, metrics: &ClockMetrics, term: u64) {
     let mut next_warning = Instant::now();
     loop {
         let clock = clocks.of(term, raft.replica().look(|view| view.state.last_time()));
         let membership = raft.replica().membership();
         let voters = membership.voter_ids().count();
-        let before = (wall(), Instant::now());
+        let wall_before = wall();
+        let began = Instant::now();
         let readings = survey(raft, &membership, voters).await;
         // Readings are relative to this node's clock, so they are useless if that has just been set.
-        let stepped = wall().0.saturating_sub(before.0.0).saturating_sub(nanos(before.1.elapsed()));
+        let stepped = wall().0.saturating_sub(wall_before.0).saturating_sub(nanos(began.elapsed()));
         let Some(ahead) = agreement(&readings, voters).filter(|_| !is_noticeable(stepped)) else {
             debug!(term, "cannot agree on the time with a majority of the voters");
-            sleep(PAUSE).await;
+            sleep(RETRY_DELAY).await;
             continue;
         };
         let real = wall().plus(ahead);
@@ -70,7 +79,7 @@ async fn survey_periodically(raft: &RaftNode, clocks: &Clocks, metrics: &Metrics
             clocks.correction.send_replace(Some((term, offset.saturating_sub(error))));
         }
         metrics.time_error_seconds.set(seconds(error));
-        metrics.clock_skew_seconds.set(-seconds(ahead));
+        metrics.skew_seconds.set(-seconds(ahead));
         let skews = readings.iter().map(|reading| (reading.node, reading.ahead.saturating_sub(ahead)));
         clocks.note_skews(term, skews.clone().map(|(node, skew)| (node, seconds(skew))).collect());
         if Instant::now() >= next_warning {
@@ -89,7 +98,7 @@ async fn survey_periodically(raft: &RaftNode, clocks: &Clocks, metrics: &Metrics
 }
 
 fn is_noticeable(skew: i64) -> bool {
-    skew.saturating_abs() > nanos(NOTICEABLE)
+    skew.saturating_abs() > nanos(NOTICEABLE_SKEW)
 }
 
 /// Whether a majority of all voters has the agreed time. The median of a bare majority may be one wrong clock.
@@ -103,10 +112,10 @@ async fn survey(raft: &RaftNode, membership: &StoredMembership, voters: usize) -
     let others = membership.voter_ids().filter(|id| *id != this).map(|id| ask(raft, membership, id));
     let mut others: FuturesUnordered<_> = others.collect();
     let mut readings = vec![Reading { node: this, ahead: 0 }];
-    let mut deadline = Instant::now() + TIMEOUT;
+    let mut deadline = Instant::now() + MAJORITY_TIMEOUT;
     let mut is_majority = readings.len() > voters / 2;
-    while let Ok(Some(answer)) = timeout_at(deadline, others.next()).await {
-        readings.extend(answer);
+    while let Ok(Some(response)) = timeout_at(deadline, others.next()).await {
+        readings.extend(response);
         if !is_majority && readings.len() > voters / 2 {
             is_majority = true;
             deadline = deadline.min(Instant::now() + MINORITY_WAIT);
@@ -120,10 +129,10 @@ async fn ask(raft: &RaftNode, membership: &StoredMembership, id: NodeId) -> Opti
     let mut client = raft.peers().client(address, Some(id)).ok()?;
     let sent = Instant::now();
     match client.clock(ClockRequest {}).await {
-        Ok(answer) => {
+        Ok(response) => {
             // The peer read its clock between the request and the response.
             let middle = wall().plus(-nanos(sent.elapsed() / 2));
-            let theirs = Timestamp(answer.into_inner().unix_nanos);
+            let theirs = Timestamp(response.into_inner().unix_nanos);
             Some(Reading { node: id, ahead: theirs.0.saturating_sub(middle.0) })
         }
         Err(status) => {
@@ -150,11 +159,12 @@ fn seconds(nanos: i64) -> f64 {
 
 #[cfg(test)]
 mod tests {
+    use sandkeeper_vocabulary::nanos::HOUR;
+
     use super::*;
 
     #[test]
     fn only_a_majority_of_equal_clocks_confirms_a_correction() {
-        const HOUR: i64 = 3_600_000_000_000;
         let confirms = |ahead: &[i64]| {
             let readings: Vec<_> =
                 ahead.iter().zip(1..).map(|(ahead, node)| Reading { node, ahead: *ahead }).collect();
@@ -166,7 +176,6 @@ mod tests {
 
     #[test]
     fn agreement_is_the_lower_median() {
-        const HOUR: i64 = 3_600_000_000_000;
         let agreed = |ahead: &[i64], voters| {
             let readings = ahead.iter().zip(1..).map(|(ahead, node)| Reading { node, ahead: *ahead });
             agreement(&readings.collect::<Vec<_>>(), voters)

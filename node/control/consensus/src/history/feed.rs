@@ -12,12 +12,12 @@ use tokio::task::coop::consume_budget;
 /// The memory limit of the feed. A watcher that lags by less (about 20,000 events) never reads the disk.
 pub const FEED_BYTES: usize = 16 * 1024 * 1024;
 /// Entries that one read takes at most, which bounds how long a reader holds the lock.
-const MAX_ENTRIES: usize = 1024;
+const MAX_ENTRIES_PER_READ: usize = 1024;
 
 /// The number of events per unit of tokio's cooperative budget, which is 128 units.
-const EVENTS_A_UNIT: usize = 8;
+const EVENTS_PER_BUDGET_UNIT: usize = 8;
 
-/// An entry that changed the state.
+/// A log entry that changed the state.
 #[derive(Clone, Debug)]
 pub struct AppliedEntry {
     /// The revision of its first event. Event `i` has revision `first_revision + i`.
@@ -29,24 +29,24 @@ pub struct AppliedEntry {
     /// The entry.
     pub entry: Arc<Entry>,
     /// See [`Self::encoded`].
-    encoded: Arc<OnceLock<Vec<Bytes>>>,
+    for_watchers: Arc<OnceLock<Vec<Bytes>>>,
 }
 
 impl AppliedEntry {
     /// Wraps the applied entry with the given log `term` and `index`.
     pub fn new(term: u64, index: u64, entry: Arc<Entry>) -> Self {
-        Self { first_revision: entry.base_revision + 1, term, index, entry, encoded: Arc::default() }
+        Self { first_revision: entry.base_revision + 1, term, index, entry, for_watchers: Arc::default() }
     }
 
-    /// Its events, encoded for watchers on first use and then shared.
+    /// Its events in the API's encoding, for watchers. They are encoded on first use, and then shared.
     pub fn encoded(&self, encode: impl FnOnce(&Self) -> Vec<Bytes>) -> &[Bytes] {
-        self.encoded.get_or_init(|| encode(self))
+        self.for_watchers.get_or_init(|| encode(self))
     }
 
     /// Charges the task's budget per event, so that a long scan yields every thousand or so events, whatever the entry
     /// size.
     pub async fn count_as_work(&self) {
-        for _ in 0..=self.entry.events.len() / EVENTS_A_UNIT {
+        for _ in 0..=self.entry.events.len() / EVENTS_PER_BUDGET_UNIT {
             consume_budget().await;
         }
     }
@@ -62,7 +62,7 @@ impl AppliedEntry {
         LogEntry { log_id: LogId::new(self.term.into(), self.index), payload: EntryPayload::Normal(data) }
     }
 
-    /// Its encoded length, bytes.
+    /// Its length in the log's encoding, in bytes. [`Self::encoded`] is another encoding.
     pub fn encoded_bytes(&self) -> usize {
         self.entry.encoded().len()
     }
@@ -133,7 +133,7 @@ impl Feed {
         let start = self.items.partition_point(|item| item.applied.last_revision() < from);
         let mut bytes = 0;
         let mut entries = Vec::new();
-        for item in self.items.range(start..).take(MAX_ENTRIES) {
+        for item in self.items.range(start..).take(MAX_ENTRIES_PER_READ) {
             let size = item.applied.encoded_bytes();
             if item.applied.last_revision() > to || (bytes + size > max_bytes && !entries.is_empty()) {
                 break;

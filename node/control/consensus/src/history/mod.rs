@@ -73,47 +73,47 @@ pub trait Elsewhere: Send + Sync + 'static {
 /// What the state machine records while it applies entries.
 #[derive(Clone)]
 pub struct Recorder {
-    noted: Arc<RwLock<Noted>>,
+    recent: Arc<RwLock<Recent>>,
 }
 
-struct Noted {
+struct Recent {
     feed: Feed,
     checkpoints: Checkpoints,
 }
 
 impl Recorder {
-    /// An empty one, with room for about `feed_bytes` of entries.
+    /// An empty recorder that keeps about `feed_bytes` of entries.
     pub fn new(feed_bytes: usize) -> Self {
-        let noted = Noted { feed: Feed::new(feed_bytes), checkpoints: Checkpoints::default() };
-        Self { noted: Arc::new(RwLock::new(noted)) }
+        let recent = Recent { feed: Feed::new(feed_bytes), checkpoints: Checkpoints::default() };
+        Self { recent: Arc::new(RwLock::new(recent)) }
     }
 
     /// Before the log entry at a position is applied.
     pub fn pass(&self, position: Checkpoint) {
-        self.noted.write().checkpoints.pass(position);
+        self.recent.write().checkpoints.pass(position);
     }
 
     /// Adds the checkpoints of older history.
     pub(crate) fn extend_back(&self, older: &[Checkpoint]) {
-        self.noted.write().checkpoints.extend_back(older);
+        self.recent.write().checkpoints.extend_back(older);
     }
 
     /// After an entry changed the state.
     pub fn applied(&self, entry: AppliedEntry, digests: Digests) {
-        self.noted.write().feed.push(entry, digests);
+        self.recent.write().feed.push(entry, digests);
     }
 
     /// Called when a snapshot replaces the state. `kept` has its checkpoints, if this node has the log before it.
     pub fn restart(&self, kept: Checkpoints, next: Checkpoint) {
-        let mut noted = self.noted.write();
-        noted.feed.clear();
-        noted.checkpoints = kept;
-        noted.checkpoints.keep(next);
+        let mut recent = self.recent.write();
+        recent.feed.clear();
+        recent.checkpoints = kept;
+        recent.checkpoints.keep(next);
     }
 
     /// The checkpoints, for a snapshot.
     pub(crate) fn checkpoints(&self) -> Checkpoints {
-        self.noted.read().checkpoints.clone()
+        self.recent.read().checkpoints.clone()
     }
 }
 
@@ -188,7 +188,7 @@ impl History {
                 let found = self.read_log(start, from, newest, max_bytes).await?;
                 let mut entries = Vec::with_capacity(found.len());
                 for log_entry in &found {
-                    let applied = fold::applied(log_entry).map_err(|error| self.source(error))?;
+                    let applied = fold::applied(log_entry).map_err(|error| self.source_error(error))?;
                     applied.count_as_work().await;
                     entries.push(applied);
                 }
@@ -222,10 +222,10 @@ impl History {
     pub fn oldest_revision(&self) -> Revision {
         let first_index = self.log.first_index();
         let oldest = {
-            let mut noted = self.recorder.noted.write();
-            noted.checkpoints.prune_below(first_index);
-            let logged = noted.checkpoints.oldest().map(|position| position.revision + 1);
-            [logged, noted.feed.oldest()].into_iter().flatten().min()
+            let mut recent = self.recorder.recent.write();
+            recent.checkpoints.prune_below(first_index);
+            let logged = recent.checkpoints.oldest().map(|position| position.revision + 1);
+            [logged, recent.feed.oldest()].into_iter().flatten().min()
         };
         let next = self.replica.revision() + 1;
         oldest.map_or(next, |oldest| oldest.min(next))
@@ -234,37 +234,40 @@ impl History {
     /// The newest position at or before a log index, or else the oldest one. A peer fetches the log from there.
     pub(crate) fn position_for(&self, index: u64) -> Option<Checkpoint> {
         let first_index = self.log.first_index();
-        self.recorder.noted.write().checkpoints.prune_below(first_index);
-        let noted = self.recorder.noted.read();
-        noted.checkpoints.at_or_before(index).or(noted.checkpoints.oldest())
+        self.recorder.recent.write().checkpoints.prune_below(first_index);
+        let recent = self.recorder.recent.read();
+        recent.checkpoints.at_or_before(index).or(recent.checkpoints.oldest())
     }
 
     /// The oldest position at or after a log index.
-    pub(crate) fn position_behind(&self, index: u64) -> Option<Checkpoint> {
-        self.recorder.noted.read().checkpoints.at_or_behind(index)
+    pub(crate) fn position_at_or_after(&self, index: u64) -> Option<Checkpoint> {
+        self.recorder.recent.read().checkpoints.at_or_behind(index)
     }
 
     /// Whether everything from `revision` on is in memory.
     fn remembers(&self, revision: Revision) -> bool {
-        self.recorder.noted.read().feed.oldest().is_some_and(|oldest| oldest <= revision)
+        self.recorder.recent.read().feed.oldest().is_some_and(|oldest| oldest <= revision)
     }
 
     /// The entry at a log index, which holds event `revision`.
     async fn entry_at(&self, index: u64, revision: Revision) -> Result<AppliedEntry, HistoryError> {
-        let remembered = self.recorder.noted.read().feed.read(revision, Revision::MAX, 1);
+        let remembered = self.recorder.recent.read().feed.read(revision, Revision::MAX, 1);
         let remembered = remembered.and_then(|entries| entries.into_iter().next());
         if let Some(applied) = remembered.filter(|applied| applied.index == index) {
             return Ok(applied);
         }
-        let entries = self.log.entries_from(index, 1).await.map_err(|error| self.source(error))?;
+        let entries = self.log.entries_from(index, 1).await.map_err(|error| self.source_error(error))?;
         let wrong = || HistoryError::Fault(format!("log entry {index} does not contain revision {revision}"));
-        let applied =
-            entries.first().map(fold::applied).ok_or_else(wrong)?.map_err(|error| self.source(error))?;
+        let applied = entries
+            .first()
+            .map(fold::applied)
+            .ok_or_else(wrong)?
+            .map_err(|error| self.source_error(error))?;
         let holds = (applied.first_revision..=applied.last_revision()).contains(&revision);
         if applied.index == index && holds { Ok(applied) } else { Err(wrong()) }
     }
 
-    fn source(&self, error: SourceError) -> HistoryError {
+    fn source_error(&self, error: SourceError) -> HistoryError {
         match error {
             SourceError::Purged => self.compacted(),
             SourceError::Fault(fault) => HistoryError::Fault(fault),
@@ -291,7 +294,7 @@ impl History {
         if newest.revision == revision {
             return Some(newest);
         }
-        self.recorder.noted.read().feed.digests_at(revision)
+        self.recorder.recent.read().feed.digests_at(revision)
     }
 
     fn newest(&self) -> Newest {
@@ -302,11 +305,11 @@ impl History {
 
     fn plan(&self, from: Revision, newest: Newest, max_bytes: usize) -> Plan {
         let first_index = self.log.first_index();
-        let noted = self.recorder.noted.read();
-        if let Some(entries) = noted.feed.read(from, newest.revision, max_bytes) {
+        let recent = self.recorder.recent.read();
+        if let Some(entries) = recent.feed.read(from, newest.revision, max_bytes) {
             return Plan::Memory(entries);
         }
-        match noted.checkpoints.before(from) {
+        match recent.checkpoints.before(from) {
             Some(start) if start.index >= first_index => Plan::Log(start),
             _ => Plan::Compacted,
         }
@@ -321,7 +324,7 @@ impl History {
     ) -> Result<Vec<LogEntry>, HistoryError> {
         let found = match Fold::new(start).read(self.log.as_ref(), from, newest.index, max_bytes).await {
             Ok(found) => found,
-            Err(error) => return Err(self.source(error)),
+            Err(error) => return Err(self.source_error(error)),
         };
         match found.first() {
             Some(first) if fold::first_revision(first).is_some_and(|first| first <= from) => Ok(found),

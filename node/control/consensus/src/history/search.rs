@@ -11,7 +11,7 @@ use super::index::{Key, Places, SubjectIndex};
 use super::{AppliedEntry, History, HistoryError};
 
 /// The number of revisions scanned at a time.
-const WINDOW: Revision = 4_096;
+const SCAN_REVISIONS: Revision = 4_096;
 /// Encoded entries that are read at a time, bytes.
 const READ_BYTES: usize = 1024 * 1024;
 
@@ -72,17 +72,19 @@ impl<'a> Search<'a> {
             if Instant::now() >= self.deadline {
                 return Ok(Ended::More);
             }
-            let looked = if let Some(places) = self.lookup(end).await? {
+            let covered_from = if let Some(places) = self.lookup(end).await? {
                 self.take(&places, oldest, sink).await
             } else {
-                let start =
-                    end.saturating_sub(WINDOW - 1).max(self.index.covered_before(end) + 1).max(oldest);
+                let start = end
+                    .saturating_sub(SCAN_REVISIONS - 1)
+                    .max(self.index.covered_before(end) + 1)
+                    .max(oldest);
                 if permit.is_none() && !self.history.remembers(start) {
                     permit = Some(self.permit().await?);
                 }
-                self.look_through(start, end, sink).await
+                self.scan(start, end, sink).await
             };
-            end = match looked {
+            end = match covered_from {
                 Ok(start) => start - 1,
                 // Part of the range was purged meanwhile. Scan the rest.
                 Err(HistoryError::Compacted { oldest }) if oldest <= end => continue,
@@ -134,7 +136,7 @@ impl<'a> Search<'a> {
     }
 
     /// Scans the revisions from `start` to `end`.
-    async fn look_through(
+    async fn scan(
         &self,
         start: Revision,
         end: Revision,

@@ -50,13 +50,16 @@ struct Awaited {
 }
 
 /// Removes a topic with its last watcher.
-struct Cleanup<'a>(&'a Topics, &'a Topic);
+struct Cleanup<'a> {
+    awaited: &'a Mutex<Awaited>,
+    topic: &'a Topic,
+}
 
 impl Drop for Cleanup<'_> {
     fn drop(&mut self) {
-        let topics = &mut self.0.0.lock().topics;
-        if topics.get(self.1).is_some_and(watch::Sender::is_closed) {
-            topics.remove(self.1);
+        let topics = &mut self.awaited.lock().topics;
+        if topics.get(self.topic).is_some_and(watch::Sender::is_closed) {
+            topics.remove(self.topic);
         }
     }
 }
@@ -93,7 +96,7 @@ impl Topics {
     /// Waits until an event after `seen` may concern the topic, or until `deadline`. Returns a revision, at least `seen`,
     /// up to which none does.
     pub async fn skip_others(&self, topic: &Topic, seen: Revision, deadline: Instant) -> Revision {
-        let _cleanup = Cleanup(self, topic);
+        let _cleanup = Cleanup { awaited: &self.0, topic };
         let mut woken = {
             let mut awaited = self.0.lock();
             if awaited.revision > seen {

@@ -1,11 +1,12 @@
 //! The metrics of scheduled backups.
 
 use std::sync::atomic::AtomicU64;
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::time::SystemTime;
 
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
+use sandkeeper_system::unix_time;
 
 #[derive(Default)]
 pub struct BackupMetrics {
@@ -30,6 +31,6 @@ impl BackupMetrics {
     }
 
     pub fn succeeded_at(&self, time: SystemTime) {
-        self.last_success.set(time.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs().cast_signed());
+        self.last_success.set(unix_time::since_epoch(time).as_secs().cast_signed());
     }
 }

@@ -79,7 +79,8 @@ impl TemplateMetrics {
             TemplateStart::Customized => CUSTOMIZED,
             _ => return,
         };
-        if let (TemplateStart::Missed, Some((_, name))) = (origin.start, &event.header.subject.sandbox)
+        if origin.start == TemplateStart::Missed
+            && let Some((_, name)) = &event.header.subject.sandbox
             && state.origin_has_pool(origin, name)
         {
             self.pool_misses.inc();

@@ -7,6 +7,7 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 use sandkeeper_transport::tls::Credentials;
+use sandkeeper_vocabulary::nanos::SECOND;
 
 use super::labels::OneLabel;
 use crate::security::{NodeSecurity, Port};
@@ -40,7 +41,7 @@ impl TlsMetrics {
     /// Copies the current values.
     pub fn compute(&self, security: &NodeSecurity) {
         let raise = |counter: &Counter, to| counter.inner().fetch_max(to, Ordering::Relaxed);
-        self.expiry.set(security.expire_time() / 1_000_000_000);
+        self.expiry.set(security.expire_time() / SECOND);
         raise(&self.reload_failures, security.credentials().map_or(0, Credentials::reload_failures));
         for port in [Port::Api, Port::Peer] {
             let label = OneLabel { name: "port", value: port.name() };

@@ -5,10 +5,9 @@ use prometheus_client::registry::Registry;
 use sandkeeper_statemachine::{
     CheckpointChange, EventKind, SnapshotEvent, State, Timestamp, VolumeEvent, VolumeKind,
 };
+use sandkeeper_vocabulary::nanos::SECOND;
 
 use super::labels::{Number, Numbers, set};
-
-const NANOS_PER_SECOND: i64 = 1_000_000_000;
 
 #[derive(Default)]
 pub struct VolumeMetrics {
@@ -104,7 +103,7 @@ impl VolumeMetrics {
         let oldest = oldest.unwrap_or(now).min(now);
         self.pinned.set(state.pinned_volume_count() as u64);
         self.unsaved.set(unsaved as u64);
-        self.unsaved_seconds.set((now.0.saturating_sub(oldest.0) / NANOS_PER_SECOND).unsigned_abs());
+        self.unsaved_seconds.set((now.0.saturating_sub(oldest.0) / SECOND).unsigned_abs());
         self.snapshots.set(state.volume_snapshot_count() as u64);
         self.damaged.set(state.damaged_count() as u64);
         self.transfers_failing.set(failing_transfers as u64);
@@ -122,7 +121,7 @@ mod tests {
         let mut world = World::with_volumes();
         let (id, home) = world.run_with_home("web");
         world.checkpoint(&home, false);
-        let later = world.state.last_time().plus(90 * NANOS_PER_SECOND);
+        let later = world.state.last_time().plus(90 * SECOND);
         let gauges = |world: &World| {
             let metrics = VolumeMetrics::default();
             metrics.compute(&world.state, later, 0);

@@ -31,7 +31,8 @@ impl ApplyBacklog {
         if self.bytes >= MAX_BYTES
             && let Some(index) = self.committed
         {
-            drop(replica.wait_applied_index(index, Instant::now() + MAX_WAIT).await);
+            // The append goes on after a timeout too.
+            let _ = replica.wait_applied_index(index, Instant::now() + MAX_WAIT).await;
             self.bytes = 0;
         }
         self.bytes += entries_bytes(&append.entries);

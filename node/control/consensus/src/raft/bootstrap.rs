@@ -19,19 +19,21 @@ use sandkeeper_proto::internal::change_membership_request::Change;
 use sandkeeper_proto::internal::{ChangeMembershipRequest, DescribeResponse};
 use tokio::time::{sleep, timeout};
 
-pub use self::announce::announce_addresses;
-pub use self::locate::locate_members;
 use super::admission::check_claim;
 use super::local_node::LocalNode;
 use super::node::RaftNode;
+use super::node::copy_check::CopyError;
 use super::node::lookup::describe_all;
 use super::node::removal::is_missing;
 use super::peers::reason;
 
+pub use self::announce::announce_addresses;
+pub use self::locate::locate_members;
+
 /// The pause between discovery rounds.
 const ROUND_PAUSE: Duration = Duration::from_millis(250);
 /// How often to check for the leader's log before concluding that it goes to another node.
-const LOOKS: u32 = 20;
+const LOG_ARRIVAL_ROUNDS: u32 = 20;
 /// An unchanged status is logged again after this many rounds, to show that the node is alive.
 const REPORT_ROUNDS: u32 = 40;
 /// Joining includes catching up.
@@ -76,6 +78,12 @@ pub enum BootstrapError {
     Stopped(String),
 }
 
+impl From<CopyError> for BootstrapError {
+    fn from(error: CopyError) -> Self {
+        Self::Refused(error.to_string())
+    }
+}
+
 /// How a node came into its cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Entered {
@@ -89,8 +97,8 @@ pub enum Entered {
 
 /// The result of one discovery round.
 #[derive(Debug, Default)]
-struct Seen {
-    /// The others that answered, by node id.
+struct Discovery {
+    /// The others that responded, by node id.
     nodes: BTreeMap<NodeId, DescribeResponse>,
     /// Addresses without a usable node, and the reason.
     silent: Vec<(String, String)>,
@@ -121,7 +129,7 @@ pub async fn complete_join(node: &RaftNode) -> Result<(), BootstrapError> {
     let mut round = 0;
     while let JoinStatus::Between { membership, others, is_learner } = join_status(node).await? {
         if is_learner {
-            let seen = look(node, &others).await;
+            let seen = discover(node, &others).await;
             if is_missing(node.local(), membership, seen.nodes.values()) {
                 break;
             }
@@ -140,7 +148,7 @@ pub async fn complete_join(node: &RaftNode) -> Result<(), BootstrapError> {
 }
 
 async fn form_or_join(node: &RaftNode, join: &[String]) -> Result<Entered, BootstrapError> {
-    node.not_a_copy().await.map_err(BootstrapError::Refused)?;
+    node.not_a_copy().await?;
     let expect = node.local().bootstrap_expect;
     let at_start = join_status(node).await?;
     match at_start {
@@ -153,12 +161,12 @@ async fn form_or_join(node: &RaftNode, join: &[String]) -> Result<Entered, Boots
         JoinStatus::Between { .. } | JoinStatus::New => {}
     }
     node.set_joining(expect == 0);
-    let mut progress = Progress::default();
+    let mut progress = StatusLog::default();
     let mut round = 0;
     loop {
         let now = join_status(node).await?;
         let known = if let JoinStatus::Between { others, .. } = &now { &others[..] } else { &[] };
-        let seen = look(node, &[join, known].concat()).await;
+        let seen = discover(node, &[join, known].concat()).await;
         match (join_status(node).await?, &at_start) {
             (JoinStatus::Member, JoinStatus::New) if node.local().non_voter => return Ok(Entered::Joined),
             (JoinStatus::Member, JoinStatus::New) => {
@@ -194,7 +202,7 @@ async fn form_or_join(node: &RaftNode, join: &[String]) -> Result<Entered, Boots
             match join_through(node, member.node_id, &member.peer_address).await {
                 Ok(()) => {
                     // The leader dialled the address, so whichever node responds there is now a member.
-                    if !hears_of_cluster(node).await? {
+                    if !await_first_entries(node).await? {
                         let address = &node.local().member.peer_address;
                         return Err(BootstrapError::Refused(format!(
                             "the leader found a different node at {address}, which this node advertises; give this \
@@ -212,7 +220,7 @@ async fn form_or_join(node: &RaftNode, join: &[String]) -> Result<Entered, Boots
                 }
             }
         } else if may_form(node, join) {
-            match roll_call(node.local(), expect, &seen)? {
+            match complete_membership(node.local(), expect, &seen)? {
                 Some(members) if members.keys().next() == Some(&node.local().node_id) => {
                     initialize(node, members).await?;
                     return Ok(Entered::Formed);
@@ -297,8 +305,8 @@ async fn join_status(node: &RaftNode) -> Result<JoinStatus, BootstrapError> {
 }
 
 /// Waits for the leader's log to arrive. A member that has lost its data is already in the membership when it asks.
-async fn hears_of_cluster(node: &RaftNode) -> Result<bool, BootstrapError> {
-    for _ in 0..LOOKS {
+async fn await_first_entries(node: &RaftNode) -> Result<bool, BootstrapError> {
+    for _ in 0..LOG_ARRIVAL_ROUNDS {
         if !matches!(join_status(node).await?, JoinStatus::New) {
             return Ok(true);
         }
@@ -308,17 +316,19 @@ async fn hears_of_cluster(node: &RaftNode) -> Result<bool, BootstrapError> {
 }
 
 /// Describes every node at the addresses. A DNS name may resolve to several.
-async fn look(node: &RaftNode, join: &[String]) -> Seen {
-    let mut seen = Seen::default();
-    for (address, answer) in describe_all(node, join).await {
-        match answer {
+async fn discover(node: &RaftNode, join: &[String]) -> Discovery {
+    let mut seen = Discovery::default();
+    for (address, response) in describe_all(node, join).await {
+        match response {
             // The list may contain this node's own address.
             Ok(other) if other.node_id == node.local().node_id => {}
             Ok(other) => match check_claim(&member_of(&other), None) {
-                Err(why) if !other.initialized => seen.silent.push((address, why)),
-                _ => drop(seen.nodes.insert(other.node_id, other)),
+                Err(why) if !other.initialized => seen.silent.push((address, why.to_string())),
+                _ => {
+                    seen.nodes.insert(other.node_id, other);
+                }
             },
-            Err(why) => seen.silent.push((address, why)),
+            Err(why) => seen.silent.push((address, why.to_string())),
         }
     }
     seen
@@ -333,10 +343,10 @@ fn member_of(described: &DescribeResponse) -> Member {
 }
 
 /// The full membership, if exactly the expected nodes were found.
-fn roll_call(
+fn complete_membership(
     local: &LocalNode,
     expect: u64,
-    seen: &Seen,
+    seen: &Discovery,
 ) -> Result<Option<BTreeMap<NodeId, Member>>, BootstrapError> {
     let others = seen.nodes.values().filter(|other| other.bootstrap_expect == expect);
     let mut members: BTreeMap<_, _> = others.map(|other| (other.node_id, member_of(other))).collect();
@@ -400,7 +410,7 @@ async fn join_through(node: &RaftNode, member: NodeId, address: &str) -> Result<
     }
 }
 
-fn waiting_text(local: &LocalNode, expect: u64, seen: &Seen) -> String {
+fn waiting_text(local: &LocalNode, expect: u64, seen: &Discovery) -> String {
     let agreeing = seen.nodes.values().filter(|other| other.bootstrap_expect == expect).count() as u64;
     let mut text = format!("waiting for {} of {expect} nodes", expect.saturating_sub(agreeing + 1));
     let silent = silent_text(seen);
@@ -418,19 +428,19 @@ fn waiting_text(local: &LocalNode, expect: u64, seen: &Seen) -> String {
     text
 }
 
-fn silent_text(seen: &Seen) -> String {
+fn silent_text(seen: &Discovery) -> String {
     let lines: Vec<_> = seen.silent.iter().map(|(address, why)| format!("{address} ({why})")).collect();
     lines.join(", ")
 }
 
 /// Logs status changes, and periodically repeats an unchanged status.
 #[derive(Default)]
-struct Progress {
+struct StatusLog {
     last_logged: String,
     rounds: u32,
 }
 
-impl Progress {
+impl StatusLog {
     fn log(&mut self, text: String) {
         self.rounds += 1;
         if text != self.last_logged || self.rounds >= REPORT_ROUNDS {
@@ -463,10 +473,10 @@ mod tests {
         LocalNode::new(5, member, 3, None)
     }
 
-    fn seen(others: &[DescribeResponse]) -> Seen {
+    fn seen(others: &[DescribeResponse]) -> Discovery {
         let nodes = others.iter().map(|other| (other.node_id, other.clone())).collect();
         let silent = vec![("127.0.0.1:7611".to_owned(), "connection refused".to_owned())];
-        Seen { nodes, silent }
+        Discovery { nodes, silent }
     }
 
     #[test]
@@ -488,21 +498,24 @@ mod tests {
     #[test]
     fn bootstrap_requires_nodes_that_expect_the_same_size() {
         let some = seen(&[described(1, "b", 3), described(2, "c", 5)]);
-        assert_eq!(roll_call(&local(), 3, &some), Ok(None));
+        assert_eq!(complete_membership(&local(), 3, &some), Ok(None));
         assert_eq!(
             waiting_text(&local(), 3, &some),
             "waiting for 1 of 3 nodes: 127.0.0.1:7611 (connection refused); c (c:7601) expects 5 nodes, a expects 3"
         );
         let all = seen(&[described(9, "b", 3), described(2, "c", 3)]);
-        let members = roll_call(&local(), 3, &all).unwrap().unwrap();
+        let members = complete_membership(&local(), 3, &all).unwrap().unwrap();
         assert_eq!(
             members.keys().copied().collect::<Vec<_>>(),
             [2, 5, 9],
             "the first of them forms the cluster"
         );
         let many = seen(&[described(1, "b", 3), described(2, "c", 3), described(3, "d", 3)]);
-        assert!(matches!(roll_call(&local(), 3, &many), Err(BootstrapError::TooMany { found: 4, .. })));
+        assert!(matches!(
+            complete_membership(&local(), 3, &many),
+            Err(BootstrapError::TooMany { found: 4, .. })
+        ));
         let twins = seen(&[described(1, "a", 3)]);
-        assert!(matches!(roll_call(&local(), 3, &twins), Err(BootstrapError::SameName { .. })));
+        assert!(matches!(complete_membership(&local(), 3, &twins), Err(BootstrapError::SameName { .. })));
     }
 }

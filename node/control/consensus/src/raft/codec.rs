@@ -182,6 +182,7 @@ pub fn split_append(mut request: AppendEntriesRequest<TypeConfig>) -> Vec<Append
     for entry in request.entries.drain(..) {
         let bytes = payload_bytes(&entry);
         if size + bytes > APPEND_TARGET_BYTES && !entries.is_empty() {
+            // Each part names the last entry of the one before it, so a follower checks it like any other append.
             let last = entries.last().map(|entry| entry.log_id);
             parts.push(AppendEntriesRequest {
                 vote,

@@ -48,7 +48,7 @@ impl RaftNode {
         let client = self.peers().client(address, Some(node));
         let mut client = client.map_err(|error| NoDigests::Silent(error.to_string()))?;
         match timeout_at(deadline, client.digest(DigestRequest { revision })).await {
-            Ok(Ok(answer)) => read(&answer.into_inner()),
+            Ok(Ok(response)) => read(&response.into_inner()),
             Ok(Err(status)) if status.code() == Code::OutOfRange => {
                 Err(NoDigests::Forgotten(status.message().to_owned()))
             }
@@ -58,19 +58,19 @@ impl RaftNode {
     }
 }
 
-fn read(answer: &DigestResponse) -> Result<Digests, NoDigests> {
-    if answer.form != DIGEST_FORM {
+fn read(response: &DigestResponse) -> Result<Digests, NoDigests> {
+    if response.form != DIGEST_FORM {
         let text =
-            format!("its digests have format {}, but this node's have format {DIGEST_FORM}", answer.form);
+            format!("its digests have format {}, but this node's have format {DIGEST_FORM}", response.form);
         return Err(NoDigests::Silent(text));
     }
     let digest = |bytes: &[u8]| {
         bytes.try_into().map(Digest).map_err(|_| NoDigests::Silent("it sent no digest".to_owned()))
     };
     Ok(Digests {
-        revision: answer.revision,
-        history: digest(&answer.history_digest)?,
-        state: digest(&answer.state_digest)?,
+        revision: response.revision,
+        history: digest(&response.history_digest)?,
+        state: digest(&response.state_digest)?,
     })
 }
 
@@ -81,17 +81,17 @@ mod tests {
     #[test]
     fn only_digests_of_this_form_are_read() {
         let digest = |byte| vec![byte; 32].into();
-        let answer = DigestResponse {
+        let response = DigestResponse {
             revision: 7,
             history_digest: digest(1),
             state_digest: digest(2),
             form: DIGEST_FORM,
         };
         let expected = Digests { revision: 7, history: Digest([1; 32]), state: Digest([2; 32]) };
-        assert_eq!(read(&answer), Ok(expected));
-        let other = DigestResponse { form: DIGEST_FORM + 1, ..answer.clone() };
+        assert_eq!(read(&response), Ok(expected));
+        let other = DigestResponse { form: DIGEST_FORM + 1, ..response.clone() };
         assert!(matches!(read(&other), Err(NoDigests::Silent(_))));
-        let short = DigestResponse { state_digest: vec![2; 31].into(), ..answer };
+        let short = DigestResponse { state_digest: vec![2; 31].into(), ..response };
         assert!(matches!(read(&short), Err(NoDigests::Silent(_))));
     }
 }

@@ -25,6 +25,14 @@ pub(super) struct Folding {
     corruption: Corruption,
 }
 
+/// The effect of one log entry.
+pub(super) struct Folded {
+    /// What its proposer gets.
+    pub(super) result: Applied,
+    /// The entry, if it is part of the history.
+    pub(super) history: Option<AppliedEntry>,
+}
+
 impl Folding {
     /// # Errors
     /// In debug builds, if the environment's corruption setting is invalid.
@@ -37,19 +45,15 @@ impl Folding {
         })
     }
 
-    /// Applies an entry. Returns it too, if it is part of the history.
-    pub(super) fn fold(
-        &mut self,
-        view: &mut View,
-        entry: LogEntry,
-    ) -> io::Result<(Applied, Option<AppliedEntry>)> {
+    /// Applies an entry.
+    pub(super) fn fold(&mut self, view: &mut View, entry: LogEntry) -> io::Result<Folded> {
         let LogEntry { log_id, payload } = entry;
         self.recorder.pass(position_before(log_id.index(), &view.state));
         let folded = match payload {
-            EntryPayload::Blank => (Applied::Internal, None),
+            EntryPayload::Blank => Folded { result: Applied::Internal, history: None },
             EntryPayload::Membership(membership) => {
                 view.membership = StoredMembership::new(Some(log_id), membership);
-                (Applied::Internal, None)
+                Folded { result: Applied::Internal, history: None }
             }
             EntryPayload::Normal(data) => self.fold_data(&mut view.state, log_id, &data)?,
         };
@@ -57,12 +61,7 @@ impl Folding {
         Ok(folded)
     }
 
-    fn fold_data(
-        &mut self,
-        state: &mut State,
-        log_id: LogId,
-        data: &EntryData,
-    ) -> io::Result<(Applied, Option<AppliedEntry>)> {
+    fn fold_data(&mut self, state: &mut State, log_id: LogId, data: &EntryData) -> io::Result<Folded> {
         let corrupt = |what: &str| {
             let text =
                 format!("cannot apply log entry {} (term {}): {what}", log_id.index(), term_of(log_id));
@@ -77,12 +76,12 @@ impl Folding {
         self.corruption.strike(state);
         let revision = state.revision();
         match applied {
-            CoreApplied::Skipped => Ok((Applied::Skipped { revision }, None)),
+            CoreApplied::Skipped => Ok(Folded { result: Applied::Skipped { revision }, history: None }),
             CoreApplied::Done { .. } => {
                 let term = term_of(log_id);
                 let index = log_id.index();
-                let applied = (!entry.events.is_empty()).then(|| AppliedEntry::new(term, index, entry));
-                Ok((Applied::Done { revision }, applied))
+                let history = (!entry.events.is_empty()).then(|| AppliedEntry::new(term, index, entry));
+                Ok(Folded { result: Applied::Done { revision }, history })
             }
         }
     }

@@ -99,12 +99,12 @@ fn fuzz_peer_messages() {
         last_membership: StoredMembership::new(Some(id(1, 1)), membership()),
     };
     let announcement = Announcement { meta, length: 70_000, digest: [7; 32] };
-    let answers: [WireAppendResult; 2] = [Ok(Some(id(1, 2))), Err(StreamAppendError::Conflict(id(4, 5)))];
+    let responses: [WireAppendResult; 2] = [Ok(Some(id(1, 2))), Err(StreamAppendError::Conflict(id(4, 5)))];
     let samples: Vec<Vec<u8>> = vec![
         codec::encode(&VoteRequest::<TypeConfig>::new(vote, Some(id(2, 7)))).to_vec(),
         codec::encode(&VoteResponse::<TypeConfig>::new(vote, Some(id(2, 7)), true)).to_vec(),
-        codec::encode(&answers[0]).to_vec(),
-        codec::encode(&answers[1]).to_vec(),
+        codec::encode(&responses[0]).to_vec(),
+        codec::encode(&responses[1]).to_vec(),
         codec::encode(&Some(id(3, 3))).to_vec(),
         codec::encode(&announcement).to_vec(),
         codec::encode(&TransferHead { vote, announcement }).to_vec(),

@@ -35,6 +35,13 @@ pub(super) fn with_known_leader<T>(
     metrics.membership_config.get_node(&leader).map(|member| take(leader, member))
 }
 
+/// A leader that this node has heard of.
+pub(super) struct ElectedLeader {
+    /// 0 if no leader is known.
+    pub(super) term: u64,
+    pub(super) is_this_node: bool,
+}
+
 /// Wakes the tasks that wait for another leader: every forwarded command and write session. They do not watch openraft's
 /// server metrics, because on a follower those change with each message from the leader.
 #[derive(Clone, Default)]
@@ -46,18 +53,18 @@ impl LeaderChanges {
         self.until(|| (with_known_leader(raft, |id, _| id) != known).then_some(())).await;
     }
 
-    /// Waits for a leader of a later term than `known`. Returns its term, and whether it is this node.
+    /// Waits for a leader of a later term than `known`.
     pub(super) async fn after(
         &self,
         raft: &Raft<TypeConfig, StateMachine>,
         known: Option<u64>,
-    ) -> (u64, bool) {
+    ) -> ElectedLeader {
         let server = raft.server_metrics();
         self.until(|| {
             let now = server.borrow_watched();
-            let (term, is_this_node) =
-                now.current_leader.map_or((0, false), |leader| (now.vote.leader_id.term, leader == now.id));
-            (Some(term) > known).then_some((term, is_this_node))
+            let term = now.current_leader.map_or(0, |_| now.vote.leader_id.term);
+            let is_this_node = now.current_leader == Some(now.id);
+            (Some(term) > known).then_some(ElectedLeader { term, is_this_node })
         })
         .await
     }
@@ -96,7 +103,9 @@ pub(super) async fn follow(
         let leads_in = {
             let now = server.borrow_and_update();
             let leader = (now.current_leader, now.vote, *now.membership_config.log_id());
-            if reported.replace(leader) != Some(leader) {
+            // A new membership may change the leader's address.
+            if reported != Some(leader) {
+                reported = Some(leader);
                 changes.0.send_replace(());
             }
             let leads = now.state == ServerState::Leader
@@ -112,6 +121,7 @@ pub(super) async fn follow(
             *current = ready;
             changed
         });
+        // Views change with every entry, so they wake this task only while it waits for the first of its term.
         let waits_for_apply = leads_in.is_some() && ready.is_none();
         let goes_on = tokio::select! {
             () = cancel.cancelled() => false,

@@ -49,7 +49,7 @@ pub use leadership::{LeaderTerm, while_leading};
 pub use local_node::{LocalNode, OtherCluster, readable_version};
 pub use node::RaftNode;
 pub use node::membership::MembershipError;
-pub use node::standing::REMOVED;
+pub use node::participation::REMOVED;
 pub use reads::ReadError;
 
 #[doc(hidden)]

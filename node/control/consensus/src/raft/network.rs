@@ -36,7 +36,7 @@ use super::fatal::PanicGuard;
 use super::messages::WireVoteRequest;
 use super::peers::{PeerClient, Peers, reason};
 
-type AppendAnswers<'s> = BoxStream<'s, Result<AppendResult<TypeConfig>, RPCError<TypeConfig>>>;
+type AppendResponses<'s> = BoxStream<'s, Result<AppendResult<TypeConfig>, RPCError<TypeConfig>>>;
 
 /// Makes the links to peers.
 pub struct PeerNetwork {
@@ -49,14 +49,14 @@ impl PeerNetwork {
         Self { peers }
     }
 
-    fn link(&self, target: NodeId, node: &Member, use_of: Use) -> PeerLink {
+    fn link(&self, target: NodeId, node: &Member, purpose: Purpose) -> PeerLink {
         let first_address = node.peer_address.clone();
         self.peers.note_address(target, &first_address);
         PeerLink {
             peers: Arc::clone(&self.peers),
             target,
             first_address,
-            use_of,
+            purpose,
             exchange: None,
             acknowledged: AtomicU64::new(0),
             _guard: self.peers.local().fatal.on_panic("the replication to a peer"),
@@ -68,17 +68,17 @@ impl RaftNetworkFactory<TypeConfig> for PeerNetwork {
     type Network = PeerLink;
 
     async fn new_client(&mut self, target: NodeId, node: &Member) -> PeerLink {
-        self.link(target, node, Use::Messages)
+        self.link(target, node, Purpose::Messages)
     }
 
     async fn new_heartbeat_client(&mut self, target: NodeId, node: &Member) -> PeerLink {
-        self.link(target, node, Use::Heartbeats)
+        self.link(target, node, Purpose::Heartbeats)
     }
 }
 
 /// What a link is for.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Use {
+enum Purpose {
     /// Everything: appends are pipelined.
     Messages,
     /// One append at a time over a stream that is kept.
@@ -91,7 +91,7 @@ pub struct PeerLink {
     target: NodeId,
     /// The target's address when the link was created.
     first_address: String,
-    use_of: Use,
+    purpose: Purpose,
     /// The heartbeat stream. It is taken out during a heartbeat, so cancellation drops it, and a late response cannot
     /// be mistaken for the next one.
     exchange: Option<Exchange>,
@@ -135,7 +135,7 @@ impl PeerLink {
         &self,
         action: RPCTypes,
         limit: Duration,
-        question: &Q,
+        request: &Q,
         send: impl FnOnce(PeerClient, RaftMessage) -> F,
     ) -> Result<A, RPCError<TypeConfig>>
     where
@@ -143,12 +143,12 @@ impl PeerLink {
         A: serde::de::DeserializeOwned,
         F: Future<Output = Result<Response<RaftMessage>, Status>>,
     {
-        let message = RaftMessage { payload: codec::encode(question) };
-        let answer = timeout(limit, send(self.client()?, message))
+        let message = RaftMessage { payload: codec::encode(request) };
+        let response = timeout(limit, send(self.client()?, message))
             .await
             .map_err(|_| self.timed_out(action, limit))?
             .map_err(|status| self.failed(&status))?;
-        codec::decode(&answer.into_inner().payload).map_err(|error| self.unreadable(&error))
+        codec::decode(&response.into_inner().payload).map_err(|error| self.unreadable(&error))
     }
 }
 
@@ -162,14 +162,15 @@ impl RaftNetworkV2<TypeConfig> for PeerLink {
     ) -> Result<AppendResult<TypeConfig>, RPCError<TypeConfig>> {
         let limit = option.hard_ttl();
         let exchange = async {
-            let (exchange, answer) = Exchange::ask(self.exchange.take(), self, &rpc).await?;
-            if answer.is_ok() {
+            let append::Exchanged { exchange, response } =
+                Exchange::ask(self.exchange.take(), self, &rpc).await?;
+            if response.is_ok() {
                 self.exchange = Some(exchange);
             }
-            Ok(answer)
+            Ok(response)
         };
         match timeout(limit, exchange).await {
-            Ok(answer) => answer,
+            Ok(response) => response,
             Err(_) => Err(self.timed_out(RPCTypes::AppendEntries, limit)),
         }
     }
@@ -178,13 +179,13 @@ impl RaftNetworkV2<TypeConfig> for PeerLink {
         &mut self,
         input: S,
         option: RPCOption,
-    ) -> BoxFuture<'_, Result<AppendAnswers<'_>, RPCError<TypeConfig>>>
+    ) -> BoxFuture<'_, Result<AppendResponses<'_>, RPCError<TypeConfig>>>
     where
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + Unpin + 'static,
     {
-        match self.use_of {
-            Use::Heartbeats => stream_append_sequential(self, input, option),
-            Use::Messages => Box::pin(append::pipeline(self, input)),
+        match self.purpose {
+            Purpose::Heartbeats => stream_append_sequential(self, input, option),
+            Purpose::Messages => Box::pin(append::pipeline(self, input)),
         }
     }
 

@@ -15,6 +15,7 @@ use sandkeeper_control_log::storage::log::LogStore;
 use sandkeeper_control_log::storage::snapshot::{SnapshotFile, SnapshotStore};
 use sandkeeper_control_log::storage::space::DiskSpace;
 use sandkeeper_control_log::storage::{StorageError, describe};
+use sandkeeper_control_settings::Config;
 use tokio::sync::{Mutex, Notify, watch};
 use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
@@ -28,15 +29,14 @@ use super::peers::Peers;
 use super::reads::{ReadError, ReadIndexes};
 use super::replay::replay;
 use super::snapshots::SnapshotState;
-use super::state_machine::{Observers, StateMachine};
+use super::state_machine::{OpenedMachine, StateMachine};
 use crate::history::index::{self, SubjectIndex};
 use crate::history::{Elsewhere, History, Recorder};
 use crate::replica::{Replica, View};
 use crate::security::{NodeSecurity, SecurityError};
-use sandkeeper_control_settings::Config;
 
 mod confirm;
-mod copy_check;
+pub(super) mod copy_check;
 mod dead_leader;
 mod delays;
 pub(super) mod describe;
@@ -49,11 +49,11 @@ pub(super) mod lookup;
 mod lost_commits;
 mod member_health;
 pub(super) mod membership;
+pub(super) mod participation;
 mod proposal;
 pub(super) mod removal;
 mod serve_history;
 mod snapshot_trigger;
-pub(super) mod standing;
 mod status;
 mod transfer_target;
 
@@ -134,7 +134,7 @@ pub(super) struct Inner {
     security: NodeSecurity,
     leadership: watch::Receiver<Option<LeaderTerm>>,
     leader_changes: LeaderChanges,
-    standing: watch::Sender<standing::Standing>,
+    participation: watch::Sender<participation::Participation>,
     copy_check: copy_check::Verdict,
     delays: delays::Delays,
     /// Whether a node without a cluster has asked who this one is, which shows that its `--join` leads here.
@@ -178,9 +178,9 @@ impl RaftNode {
             Ok((StateMachine::open(for_machine, for_store, reader)?, index))
         });
         let opened = opened.await.map_err(io::Error::other).flatten().map_err(StartError::State)?;
-        let ((machine, observers), index) = opened;
+        let (OpenedMachine { machine, replica, recorder, snapshots }, index) = opened;
         let machine = replay(machine, &log).await.map_err(StartError::State)?;
-        let Observers { replica, recorder, snapshots } = observers;
+        // The state decides whether the cluster is secured, so this follows the replay and precedes any connection.
         security.attach(&replica).await?;
         let others = Arc::new(OtherNodes::new(Arc::clone(&peers), replica.clone(), log.reader()));
         let history = History::new(recorder.clone(), replica.clone(), Arc::new(log.reader()))
@@ -218,7 +218,7 @@ impl RaftNode {
             leadership,
             leader_changes,
             transfer_target: transfer_target::TransferTarget::new(config.election),
-            standing: watch::Sender::default(),
+            participation: watch::Sender::default(),
             copy_check: watch::Sender::default(),
             delays: delays::Delays::new(config.election, heartbeats::timeout(config)),
             looked_up: AtomicBool::new(false),
@@ -257,7 +257,7 @@ impl RaftNode {
         );
         tasks.spawn(fatal.essential("the snapshot trigger", trigger));
         self.spawn("the copy check", copy_check::run(self.clone(), config.join.clone()));
-        self.spawn("the join watch", standing::watch(self.clone()));
+        self.spawn("the join watch", participation::watch(self.clone()));
         self.spawn("the removal watch", removal::watch(self.clone()));
         self.spawn("the delay survey", delays::survey(self.clone()));
         self.spawn("the stalled disk watch", hung_disk::watch(self.clone()));
@@ -384,7 +384,8 @@ impl RaftNode {
     /// Waits for a leader of a later term than `known`. Returns its term, and whether it is this node. For `None` it
     /// returns at once, with term 0 if no leader is known.
     pub async fn leader_after(&self, known: Option<u64>) -> (u64, bool) {
-        self.inner.leader_changes.after(&self.inner.raft, known).await
+        let leader = self.inner.leader_changes.after(&self.inner.raft, known).await;
+        (leader.term, leader.is_this_node)
     }
 
     /// The term in which this node leads. It is set once an entry of that term is applied, so the state contains

@@ -12,6 +12,7 @@ use openraft::raft::{AppendEntriesRequest, TransferLeaderRequest};
 use parking_lot::Mutex;
 use sandkeeper_control_ingress::bounds::{self, Bounds, Counters, Ingress, Reserve, share_of_files};
 use sandkeeper_control_log::raft_types::TypeConfig;
+use sandkeeper_control_settings::DEFAULT_UPLOAD_TIMEOUT;
 use sandkeeper_failpoints::{Mark, mark};
 use sandkeeper_proto::internal::change_membership_request::Change;
 use sandkeeper_proto::internal::page_service_server::PageServiceServer;
@@ -39,7 +40,7 @@ use super::apply_backlog::ApplyBacklog;
 use super::codec::{self, CodecError, MAX_MESSAGE_BYTES};
 use super::messages::{WireAppendResult, WireVoteRequest};
 use super::node::RaftNode;
-use super::node::membership::PASSED_ON;
+use super::node::membership::FORWARDED_KEY;
 use super::page_service::{PageApi, PageReader};
 use super::peers::{Admit, CONNECTION_WINDOW, KEEPALIVE, STREAM_WINDOW, names_cluster, sender};
 use super::reads::Witness;
@@ -47,7 +48,6 @@ use super::silence::{SilenceApi, SilenceReader};
 use super::transfer::{self, Announcement, TransferError};
 use crate::replica::WaitError;
 use crate::security::Port;
-use sandkeeper_control_settings::DEFAULT_UPLOAD_TIMEOUT;
 
 /// The default deadline of a membership change, which includes catching up.
 const MEMBERSHIP_TIMEOUT: Duration = Duration::from_mins(10);
@@ -76,7 +76,7 @@ fn ingress(upload_timeout: Duration, counters: Counters) -> Ingress {
 
 /// Handles commands that other nodes forward to this one as the leader. The decider implements it.
 pub trait Forwarder: Send + Sync + 'static {
-    /// Answers requests, in any order, until they end.
+    /// Responds to requests, in any order, until they end.
     fn forward(
         &self,
         requests: Streaming<ForwardRequest>,
@@ -85,7 +85,7 @@ pub trait Forwarder: Send + Sync + 'static {
 
 /// Searches this node's own history on behalf of a peer.
 pub trait EventFinder: Send + Sync + 'static {
-    /// Answers one request.
+    /// Responds to one request.
     fn find(&self, request: FindEventsRequest) -> BoxFuture<'static, Result<FindEventsResponse, Status>>;
 }
 
@@ -206,22 +206,22 @@ impl PeerApi {
     }
 }
 
-type Answer<T> = Result<Response<T>, Status>;
+type RpcResult<T> = Result<Response<T>, Status>;
 
 fn unreadable(error: &CodecError) -> Status {
     Status::invalid_argument(error.to_string())
 }
 
-fn message<T: Serialize>(answer: &T) -> RaftMessage {
-    RaftMessage { payload: codec::encode(answer) }
+fn message<T: Serialize>(response: &T) -> RaftMessage {
+    RaftMessage { payload: codec::encode(response) }
 }
 
 /// Returns openraft's response, or an error if it has stopped or times out.
-async fn of_raft<T: Serialize, E: std::fmt::Display>(
+async fn raft_response<T: Serialize, E: std::fmt::Display>(
     call: impl Future<Output = Result<T, E>>,
-) -> Answer<RaftMessage> {
+) -> RpcResult<RaftMessage> {
     match timeout(RAFT_TIMEOUT, call).await {
-        Ok(Ok(answer)) => Ok(Response::new(message(&answer))),
+        Ok(Ok(response)) => Ok(Response::new(message(&response))),
         Ok(Err(stopped)) => Err(Status::unavailable(stopped.to_string())),
         Err(_) => Err(Status::deadline_exceeded("Raft did not respond; the disk may be stalled")),
     }
@@ -229,11 +229,11 @@ async fn of_raft<T: Serialize, E: std::fmt::Display>(
 
 type MessageStream = Pin<Box<dyn Stream<Item = Result<RaftMessage, Status>> + Send>>;
 
-/// Why a stream of appends ended early. Filled by the side that reads, reported by the side that answers.
+/// Why a stream of appends ended early. Filled by the side that reads, reported by the side that responds.
 #[derive(Clone, Default)]
-struct Failure(Arc<Mutex<Option<Status>>>);
+struct StreamError(Arc<Mutex<Option<Status>>>);
 
-impl Failure {
+impl StreamError {
     fn set(&self, status: Status) {
         *self.0.lock() = Some(status);
     }
@@ -244,9 +244,9 @@ impl Failure {
 }
 
 /// Signals the end of an append stream on drop, which also covers a broken connection.
-struct Ended(Arc<Notify>);
+struct EndSignal(Arc<Notify>);
 
-impl Drop for Ended {
+impl Drop for EndSignal {
     fn drop(&mut self) {
         self.0.notify_one();
     }
@@ -259,7 +259,7 @@ fn check_disk(node: &RaftNode) -> Result<(), Status> {
 
 fn appends(
     incoming: Streaming<RaftMessage>,
-    failure: Failure,
+    failure: StreamError,
 ) -> impl Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + 'static {
     incoming.scan(failure, |failure, message| {
         let decoded = message
@@ -270,7 +270,8 @@ fn appends(
 
 #[sandkeeper_macros::service]
 impl PeerService for PeerApi {
-    async fn describe(&self, request: Request<DescribeRequest>) -> Answer<DescribeResponse> {
+    async fn describe(&self, request: Request<DescribeRequest>) -> RpcResult<DescribeResponse> {
+        // A node without a cluster has found this one through its `--join`, so this one may be a first member.
         if !names_cluster(&request) {
             self.node.inner.looked_up.store(true, Ordering::Relaxed);
         }
@@ -304,11 +305,11 @@ impl PeerService for PeerApi {
 
     type AppendStream = MessageStream;
 
-    async fn append(&self, request: Request<Streaming<RaftMessage>>) -> Answer<MessageStream> {
+    async fn append(&self, request: Request<Streaming<RaftMessage>>) -> RpcResult<MessageStream> {
         sender(&request)?;
         self.node.admit_raft_message().await?;
         check_disk(&self.node)?;
-        let failure = Failure::default();
+        let failure = StreamError::default();
         let requests = appends(request.into_inner(), failure.clone());
         let start = (Box::pin(requests), self.node.clone(), ApplyBacklog::default(), failure.clone());
         let requests = stream::unfold(start, |mut state| async move {
@@ -319,22 +320,26 @@ impl PeerService for PeerApi {
             node.keeps_commits(&request).await.then_some((request, state))
         });
         let results = self.node.inner.raft.stream_append(requests);
-        let ended = Ended(Arc::clone(&self.node.inner.appends_ended));
-        let answers = results
-            .map(move |result| match (&ended, result).1 {
-                Ok(answer) => Ok(message::<WireAppendResult>(&answer.map_err(Into::into))),
-                Err(stopped) => Err(Status::unavailable(stopped.to_string())),
+        let ended = EndSignal(Arc::clone(&self.node.inner.appends_ended));
+        let responses = results
+            .map(move |result| {
+                // The closure owns the signal, so that it fires when the stream is dropped.
+                let _ended = &ended;
+                match result {
+                    Ok(response) => Ok(message::<WireAppendResult>(&response.map_err(Into::into))),
+                    Err(stopped) => Err(Status::unavailable(stopped.to_string())),
+                }
             })
             .chain(stream::once(ready(())).filter_map(move |()| ready(failure.take().map(Err))))
             .take_until(self.node.inner.cancel.clone().cancelled_owned());
-        Ok(Response::new(Box::pin(answers)))
+        Ok(Response::new(Box::pin(responses)))
     }
 
-    async fn vote(&self, request: Request<RaftMessage>) -> Answer<RaftMessage> {
+    async fn vote(&self, request: Request<RaftMessage>) -> RpcResult<RaftMessage> {
         self.node.admit_raft_message().await?;
         let raft = &self.node.inner.raft;
         let request = Self::read::<WireVoteRequest>(request)?;
-        of_raft(async {
+        raft_response(async {
             let own = if request.leadership_transfer {
                 Some(raft.with_raft_state(|state| *state.vote_ref()).await?)
             } else {
@@ -345,25 +350,26 @@ impl PeerService for PeerApi {
         .await
     }
 
-    async fn pre_vote(&self, request: Request<RaftMessage>) -> Answer<RaftMessage> {
+    async fn pre_vote(&self, request: Request<RaftMessage>) -> RpcResult<RaftMessage> {
         self.node.admit_raft_message().await?;
-        of_raft(self.node.inner.raft.pre_vote(Self::read::<WireVoteRequest>(request)?.received(None))).await
+        raft_response(self.node.inner.raft.pre_vote(Self::read::<WireVoteRequest>(request)?.received(None)))
+            .await
     }
 
-    async fn transfer_leader(&self, request: Request<RaftMessage>) -> Answer<RaftMessage> {
+    async fn transfer_leader(&self, request: Request<RaftMessage>) -> RpcResult<RaftMessage> {
         self.node.admit_raft_message().await?;
         let transfer: TransferLeaderRequest<TypeConfig> = Self::read(request)?;
         // The transfer target must not delay its own campaign.
         if *transfer.to_node_id() != self.node.local().node_id {
-            self.node.inner.transfer_target.name(transfer.from_leader().leader_id.term);
+            self.node.inner.transfer_target.announce(transfer.from_leader().leader_id.term);
         }
-        of_raft(self.node.inner.raft.handle_transfer_leader(transfer)).await
+        raft_response(self.node.inner.raft.handle_transfer_leader(transfer)).await
     }
 
     async fn snapshot_offset(
         &self,
         request: Request<SnapshotOffsetRequest>,
-    ) -> Answer<SnapshotOffsetResponse> {
+    ) -> RpcResult<SnapshotOffsetResponse> {
         let announcement: Announcement =
             codec::decode(&request.into_inner().meta).map_err(|error| unreadable(&error))?;
         let receiver = transfer::begin(&self.node.inner.store, &announcement).await;
@@ -371,20 +377,20 @@ impl PeerService for PeerApi {
         Ok(Response::new(SnapshotOffsetResponse { offset }))
     }
 
-    async fn install_snapshot(&self, request: Request<Streaming<SnapshotChunk>>) -> Answer<RaftMessage> {
+    async fn install_snapshot(&self, request: Request<Streaming<SnapshotChunk>>) -> RpcResult<RaftMessage> {
         let from = sender(&request)?;
         self.node.admit_raft_message().await?;
         let received = transfer::receive(&self.node.inner.store, request.into_inner()).await;
-        let (vote, snapshot) = received.map_err(|error| self.not_received(error))?;
+        let transfer::Received { vote, snapshot } = received.map_err(|error| self.not_received(error))?;
         mark(Mark::SnapshotReceived);
         tracing::info!(from, bytes = snapshot.snapshot.length(), "a snapshot was received");
         // Loading it takes as long as it takes; the sender has a deadline.
         let installed = self.node.inner.raft.install_full_snapshot(vote, snapshot).await;
-        let answer = installed.map_err(|stopped| Status::unavailable(stopped.to_string()))?;
-        Ok(Response::new(message(&answer)))
+        let response = installed.map_err(|stopped| Status::unavailable(stopped.to_string()))?;
+        Ok(Response::new(message(&response)))
     }
 
-    async fn read_index(&self, request: Request<ReadIndexRequest>) -> Answer<ReadIndexResponse> {
+    async fn read_index(&self, request: Request<ReadIndexRequest>) -> RpcResult<ReadIndexResponse> {
         let witness = sender(&request).ok().zip(request.get_ref().term);
         let witness = witness.map(|(node_id, term)| Witness { node_id, term });
         let found = self.node.inner.reads.for_peer(witness).await;
@@ -394,12 +400,12 @@ impl PeerService for PeerApi {
 
     type ForwardStream = BoxStream<'static, Result<ForwardResponse, Status>>;
 
-    async fn forward(&self, request: Request<Streaming<ForwardRequest>>) -> Answer<Self::ForwardStream> {
+    async fn forward(&self, request: Request<Streaming<ForwardRequest>>) -> RpcResult<Self::ForwardStream> {
         sender(&request)?;
         Ok(Response::new(self.forwarder.forward(request.into_inner())))
     }
 
-    async fn digest(&self, request: Request<DigestRequest>) -> Answer<DigestResponse> {
+    async fn digest(&self, request: Request<DigestRequest>) -> RpcResult<DigestResponse> {
         let wanted = request.into_inner().revision;
         let view = self.node.replica().wait_revision(wanted, Instant::now() + DIGEST_TIMEOUT).await.map_err(
             |error| match error {
@@ -422,25 +428,25 @@ impl PeerService for PeerApi {
         }))
     }
 
-    async fn clock(&self, _: Request<ClockRequest>) -> Answer<ClockResponse> {
+    async fn clock(&self, _: Request<ClockRequest>) -> RpcResult<ClockResponse> {
         Ok(Response::new(ClockResponse { unix_nanos: crate::wall_clock::wall().0 }))
     }
 
-    async fn disk(&self, _: Request<DiskRequest>) -> Answer<DiskResponse> {
+    async fn disk(&self, _: Request<DiskRequest>) -> RpcResult<DiskResponse> {
         let usage = self.node.disk_space().room();
-        let answer = DiskResponse { free_bytes: usage.free, low_water_bytes: usage.mark, low: usage.low };
-        Ok(Response::new(answer))
+        let response = DiskResponse { free_bytes: usage.free, low_water_bytes: usage.mark, low: usage.low };
+        Ok(Response::new(response))
     }
 
     async fn change_membership(
         &self,
         request: Request<ChangeMembershipRequest>,
-    ) -> Answer<ChangeMembershipResponse> {
-        let passed_on = request.metadata().contains_key(PASSED_ON);
+    ) -> RpcResult<ChangeMembershipResponse> {
+        let is_forwarded = request.metadata().contains_key(FORWARDED_KEY);
         let change = request.into_inner().change;
         let change = change.ok_or_else(|| Status::invalid_argument("the request specifies no change"))?;
         let deadline = Instant::now() + MEMBERSHIP_TIMEOUT;
-        if passed_on {
+        if is_forwarded {
             // The forwarding node retries.
             self.node.attempt(&change, deadline, true).await?;
         } else {
@@ -455,22 +461,22 @@ impl PeerService for PeerApi {
         Ok(Response::new(ChangeMembershipResponse { leader_id }))
     }
 
-    async fn history_start(&self, request: Request<HistoryStartRequest>) -> Answer<HistoryStartResponse> {
+    async fn history_start(&self, request: Request<HistoryStartRequest>) -> RpcResult<HistoryStartResponse> {
         self.node.history_start(request.into_inner()).await.map(Response::new)
     }
 
     async fn history_entries(
         &self,
         request: Request<HistoryEntriesRequest>,
-    ) -> Answer<HistoryEntriesResponse> {
+    ) -> RpcResult<HistoryEntriesResponse> {
         self.node.history_entries(request.get_ref()).await.map(Response::new)
     }
 
-    async fn read_history(&self, request: Request<ReadHistoryRequest>) -> Answer<ReadHistoryResponse> {
+    async fn read_history(&self, request: Request<ReadHistoryRequest>) -> RpcResult<ReadHistoryResponse> {
         self.node.read_history(request.get_ref()).await.map(Response::new)
     }
 
-    async fn find_events(&self, request: Request<FindEventsRequest>) -> Answer<FindEventsResponse> {
+    async fn find_events(&self, request: Request<FindEventsRequest>) -> RpcResult<FindEventsResponse> {
         self.finder.find(request.into_inner()).await.map(Response::new)
     }
 }

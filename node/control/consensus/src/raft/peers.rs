@@ -5,6 +5,7 @@
 //! copied configuration cannot mix two histories.
 
 use std::collections::{BTreeMap, HashMap};
+use std::io;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -16,11 +17,12 @@ use sandkeeper_proto::internal::silence_service_client::SilenceServiceClient;
 use sandkeeper_transport::tls::Dialer;
 use sandkeeper_transport::{Keepalive, endpoint};
 use tokio::runtime::Handle;
+use tokio::time::timeout;
 use tonic::metadata::MetadataMap;
 use tonic::service::Interceptor;
 use tonic::service::interceptor::InterceptedService;
 use tonic::transport::Channel;
-use tonic::{Code, Request, Status};
+use tonic::{Code, Request, Response, Status};
 
 use super::codec::MAX_MESSAGE_BYTES;
 use super::local_node::LocalNode;
@@ -175,10 +177,11 @@ impl Peers {
 
     /// Lists an address in [`Self::announced`] until the result is dropped.
     pub(super) fn announce(&self, address: &str) -> Arc<str> {
-        let (address, mut all) = (Arc::from(address), self.announced.lock());
-        all.retain(|other| other.strong_count() > 0);
-        if all.len() < MAX_CHANNELS {
-            all.push(Arc::downgrade(&address));
+        let address = Arc::from(address);
+        let mut announced = self.announced.lock();
+        announced.retain(|other| other.strong_count() > 0);
+        if announced.len() < MAX_CHANNELS {
+            announced.push(Arc::downgrade(&address));
         }
         address
     }
@@ -322,6 +325,40 @@ fn number(metadata: &MetadataMap, key: &str) -> Result<Option<u64>, Status> {
     let Some(value) = metadata.get(key) else { return Ok(None) };
     let number = value.to_str().ok().and_then(|text| text.parse().ok());
     number.map(Some).ok_or_else(|| Status::invalid_argument(format!("{key} is not a number")))
+}
+
+/// Why a call to a peer has no response from that peer.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum CallError {
+    #[error(transparent)]
+    Address(#[from] InvalidAddress),
+    #[error(transparent)]
+    Unresolved(io::Error),
+    #[error("name resolution timed out")]
+    ResolutionTimedOut,
+    #[error("timed out waiting for a response")]
+    TimedOut,
+    #[error("{}", reason(.0))]
+    Failed(Status),
+    #[error("its address is used by a node with the same name but another ID, probably its replacement")]
+    Replaced,
+    #[error("its address is used by {name}")]
+    OtherNode { name: String },
+}
+
+impl From<CallError> for String {
+    fn from(error: CallError) -> Self {
+        error.to_string()
+    }
+}
+
+/// Waits at most `limit` for the response to a call.
+pub(crate) async fn call_within<T>(
+    limit: Duration,
+    call: impl Future<Output = Result<Response<T>, Status>>,
+) -> Result<T, CallError> {
+    let response = timeout(limit, call).await.map_err(|_| CallError::TimedOut)?;
+    response.map(Response::into_inner).map_err(CallError::Failed)
 }
 
 /// Why a call to a peer failed, in few words: for progress lines and messages.

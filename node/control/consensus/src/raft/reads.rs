@@ -37,9 +37,9 @@ const ROUND_TIMEOUT: Duration = Duration::from_secs(1);
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
 /// Agent heartbeats are batched for this long and confirmed in one round. Each round wakes every node, so thousands of
 /// heartbeats a second would saturate them. The delay is small compared with a lease, which lasts seconds.
-const HEARTBEATS_GATHER: Duration = Duration::from_millis(100);
+const HEARTBEAT_BATCHING_DELAY: Duration = Duration::from_millis(100);
 /// The most reads queued for a round. Further callers wait to enqueue.
-const QUEUE: usize = 8192;
+const MAX_QUEUED_READS: usize = 8192;
 /// A round that has taken this long no longer delays the next one.
 const STAGGER: Duration = Duration::from_millis(10);
 /// The most rounds in progress.
@@ -62,8 +62,8 @@ pub enum ReadError {
     Stopped,
 }
 
-type Found = Result<LogId, ReadError>;
-type Waiting = oneshot::Sender<Found>;
+type ReadIndexResult = Result<LogId, ReadError>;
+type Waiting = oneshot::Sender<ReadIndexResult>;
 
 /// A peer that asks for a read index, and its term after its reads began.
 #[derive(Clone, Copy, Debug)]
@@ -87,9 +87,9 @@ impl Rounds {
         round: impl Fn() -> F + Send + 'static,
     ) -> Self
     where
-        F: Future<Output = Found> + Send,
+        F: Future<Output = ReadIndexResult> + Send,
     {
-        let (queue, mut waiting) = mpsc::channel::<Waiting>(QUEUE);
+        let (queue, mut waiting) = mpsc::channel::<Waiting>(MAX_QUEUED_READS);
         let guard = fatal.on_panic("the read index task");
         tasks.spawn(async move {
             let _guard = guard;
@@ -104,7 +104,7 @@ impl Rounds {
                     if due > Instant::now() {
                         sleep_until(due).await;
                     }
-                    waiting.recv_many(&mut readers, QUEUE).await
+                    waiting.recv_many(&mut readers, MAX_QUEUED_READS).await
                 };
                 tokio::select! {
                     biased;
@@ -127,7 +127,7 @@ impl Rounds {
         Self { queue }
     }
 
-    async fn find(&self) -> Found {
+    async fn find(&self) -> ReadIndexResult {
         let (reader, found) = oneshot::channel();
         self.queue.send(reader).await.map_err(|_| ReadError::Stopped)?;
         found.await.unwrap_or(Err(ReadError::Stopped))
@@ -135,7 +135,7 @@ impl Rounds {
 }
 
 /// Gives the result of a round to its readers, and returns whether it has failed.
-async fn serve(round: impl Future<Output = Found>, readers: Vec<Waiting>) -> bool {
+async fn serve(round: impl Future<Output = ReadIndexResult>, readers: Vec<Waiting>) -> bool {
     let found = round.await;
     for reader in readers {
         // A reader whose deadline has passed is gone.
@@ -153,7 +153,7 @@ pub(super) struct ReadIndexes {
     /// leader do not deadlock.
     any: Rounds,
     /// Like `own`, for callers that tolerate a batching delay.
-    gathered: Rounds,
+    batched: Rounds,
     raft: Raft<TypeConfig, StateMachine>,
     node_id: NodeId,
     replica: Replica,
@@ -174,10 +174,10 @@ impl ReadIndexes {
             own_round(leader.clone())
         });
         let later = own.clone();
-        let gathered = Rounds::start(tasks, &fatal, cancel.clone(), 1, move || {
+        let batched = Rounds::start(tasks, &fatal, cancel.clone(), 1, move || {
             let later = later.clone();
             async move {
-                sleep(HEARTBEATS_GATHER).await;
+                sleep(HEARTBEAT_BATCHING_DELAY).await;
                 later.find().await
             }
         });
@@ -188,11 +188,11 @@ impl ReadIndexes {
         let any = Rounds::start(tasks, &fatal, cancel.clone(), CONCURRENT_ROUNDS, move || {
             any_round(asking.clone(), Arc::clone(&peers), as_leader.clone(), changes.clone())
         });
-        Self { own, any, gathered, raft: raft.clone(), node_id, replica }
+        Self { own, any, batched, raft: raft.clone(), node_id, replica }
     }
 
     /// A read index of this node as the leader, for a peer that asks.
-    pub(super) async fn for_peer(&self, witness: Option<Witness>) -> Found {
+    pub(super) async fn for_peer(&self, witness: Option<Witness>) -> ReadIndexResult {
         if let Some(witness) = witness {
             let witnessed = timeout(ROUND_TIMEOUT, self.witnessed(witness)).await.map_err(|_| timed_out())?;
             if let Some(index) = witnessed {
@@ -206,7 +206,7 @@ impl ReadIndexes {
     /// of one of them, so none was elected when the reads began.
     async fn witnessed(&self, witness: Witness) -> Option<LogId> {
         let own_id = self.node_id;
-        let look = self.raft.with_raft_state(move |state| {
+        let commit_index = self.raft.with_raft_state(move |state| {
             let vote = state.vote_ref();
             let leads =
                 state.server_state.is_leader() && vote.committed && vote.leader_id.term == witness.term;
@@ -219,17 +219,17 @@ impl ReadIndexes {
                 state.local_committed().filter(|id| id.committed_leader_id().term == witness.term);
             committed.filter(|_| leads && is_majority).copied()
         });
-        look.await.ok().flatten()
+        commit_index.await.ok().flatten()
     }
 
     /// A read index of this node as the leader.
-    pub(super) async fn as_leader(&self) -> Found {
+    pub(super) async fn as_leader(&self) -> ReadIndexResult {
         timeout(ROUND_TIMEOUT * 2, self.own.find()).await.unwrap_or_else(|_| Err(timed_out()))
     }
 
-    /// The same, but batched with other callers, which adds up to 200 ms.
-    pub(super) async fn as_leader_with_others(&self) -> Found {
-        timeout(ROUND_TIMEOUT * 2, self.gathered.find()).await.unwrap_or_else(|_| Err(timed_out()))
+    /// Like [`Self::as_leader`], but batched with other callers, which adds up to 200 ms.
+    pub(super) async fn as_leader_batched(&self) -> ReadIndexResult {
+        timeout(ROUND_TIMEOUT * 2, self.batched.find()).await.unwrap_or_else(|_| Err(timed_out()))
     }
 
     /// A view that contains everything that was acknowledged before the call.
@@ -257,7 +257,7 @@ fn timed_out() -> ReadError {
     ReadError::NoLeader("timed out waiting for a response".to_owned())
 }
 
-async fn own_round(raft: Raft<TypeConfig, StateMachine>) -> Found {
+async fn own_round(raft: Raft<TypeConfig, StateMachine>) -> ReadIndexResult {
     // Require a quorum's response to a new heartbeat. Never use the lease.
     let option = LinearizerOption::new(Some(Duration::ZERO), true).with_wait_timeout(ROUND_TIMEOUT);
     let round = timeout(ROUND_TIMEOUT * 2, raft.get_read_linearizer(option)).await;
@@ -279,7 +279,7 @@ async fn any_round(
     peers: Arc<Peers>,
     own: Rounds,
     changes: LeaderChanges,
-) -> Found {
+) -> ReadIndexResult {
     let Some((leader, member)) = known_leader(&raft) else {
         return Err(ReadError::NoLeader("no leader is known".to_owned()));
     };
@@ -294,13 +294,13 @@ async fn any_round(
         let term = raft.with_raft_state(|state| state.vote_ref().leader_id.term).await.ok();
         client.read_index(ReadIndexRequest { term }).await
     };
-    let answer = tokio::select! {
-        answer = timeout(ROUND_TIMEOUT, ask) => answer,
+    let response = tokio::select! {
+        response = timeout(ROUND_TIMEOUT, ask) => response,
         // A frozen leader closes no connection. All later reads wait for this round.
         () = changes.other_than(&raft, Some(leader)) => return Err(failed("lost leadership".to_owned())),
     };
-    let answer = answer.map_err(|_| timed_out())?.map_err(|status| failed(reason(&status)))?;
-    codec::decode(&answer.into_inner().log_id).map_err(|error| failed(error.to_string()))
+    let response = response.map_err(|_| timed_out())?.map_err(|status| failed(reason(&status)))?;
+    codec::decode(&response.into_inner().log_id).map_err(|error| failed(error.to_string()))
 }
 
 #[cfg(test)]

@@ -21,13 +21,13 @@ use super::folding::decoded;
 use super::state_machine::StateMachine;
 
 /// Entries that are left to openraft. Each may have hundreds of events, and costs several times as much there.
-const LEFT: u64 = 16;
+const ENTRIES_LEFT_TO_RAFT: u64 = 16;
 /// How much is read at once, bytes.
 const PIECE_BYTES: usize = 1 << 20;
 /// Pieces that are read, and not applied yet.
-const AHEAD: usize = 4;
+const PIECES_AHEAD: usize = 4;
 /// The interval between progress messages.
-const REPORT: Duration = Duration::from_secs(2);
+const LOG_INTERVAL: Duration = Duration::from_secs(2);
 
 /// A piece of the log, being decoded.
 type Piece = io::Result<JoinHandle<Vec<LogEntry>>>;
@@ -41,12 +41,12 @@ pub(super) async fn replay(mut machine: StateMachine, log: &LogStore) -> io::Res
     let reader = log.reader();
     let start = machine.applied().map_or(0, |applied| applied.index + 1);
     let committed = log.clone().read_committed().await?.map_or(0, |committed| committed.index);
-    let end = committed.saturating_sub(LEFT);
+    let end = committed.saturating_sub(ENTRIES_LEFT_TO_RAFT);
     // openraft reports missing entries.
     if start < end && start >= reader.first_raft_index() {
         machine = fold(machine, reader, start, end).await?;
     }
-    try_blocking(move || machine.show()).await.map_err(io::Error::other)?
+    try_blocking(move || machine.publish()).await.map_err(io::Error::other)?
 }
 
 /// Folds the entries from `start` to before `end`.
@@ -56,7 +56,7 @@ async fn fold(
     start: u64,
     end: u64,
 ) -> io::Result<StateMachine> {
-    machine.expect(end - start);
+    machine.prepare_replay(end - start);
     if runs_inline() {
         let mut next = start;
         while next < end {
@@ -65,7 +65,7 @@ async fn fold(
         }
         return Ok(machine);
     }
-    let (sender, pieces) = mpsc::channel(AHEAD);
+    let (sender, pieces) = mpsc::channel(PIECES_AHEAD);
     let reading = AbortOnDropHandle::new(tokio::spawn(read(reader, start, end, sender)));
     let folded = try_blocking(move || fold_pieces(&mut machine, pieces, start, end).map(|()| machine));
     let machine = folded.await.map_err(io::Error::other)??;
@@ -87,7 +87,7 @@ fn fold_pieces(
         // Another thread frees the pieces one at a time, because the applying thread is the bottleneck.
         block_on(freeing)?;
         freeing = spawn_blocking(move || drop(folded));
-        if logged_at.elapsed() >= REPORT {
+        if logged_at.elapsed() >= LOG_INTERVAL {
             logged_at = Instant::now();
             let applied = machine.applied().map_or(0, |applied| applied.index + 1);
             tracing::info!(entries = applied - start, of = end - start, "replaying the log");

@@ -43,7 +43,7 @@ const MAX_PIECE_BYTES: u32 = MAX_CHUNK_BYTES as u32;
 /// The capacity of each decoder thread's input and output queue. A piece may have megabytes.
 const PIECES_AHEAD: usize = 1;
 /// The most decoder threads. More would outpace the thread that assembles the state.
-const MOST_DECODERS: usize = 4;
+const MAX_DECODERS: usize = 4;
 
 /// An encoded piece of a state, and its position.
 type EncodedPiece = (usize, io::Result<Vec<u8>>);
@@ -63,7 +63,7 @@ pub struct SnapshotHeader {
 }
 
 impl SnapshotHeader {
-    fn of(view: &View, checkpoints: &Checkpoints) -> Self {
+    fn for_view(view: &View, checkpoints: &Checkpoints) -> Self {
         let digests = digests_of(&view.state);
         let meta = SnapshotMeta { last_log_id: view.applied, last_membership: view.membership.clone() };
         Self {
@@ -101,15 +101,15 @@ impl SnapshotHeader {
             }
             Ok((header, _)) if header.version > HEADER_VERSION => {
                 let version = header.version;
-                Err(bad(
+                Err(unusable(
                     file,
                     format!(
                         "its header has version {version}, but this binary reads versions up to {HEADER_VERSION}"
                     ),
                 ))
             }
-            Ok(_) => Err(bad(file, "its header is invalid")),
-            Err(error) => Err(bad(file, format!("its header cannot be decoded: {error}"))),
+            Ok(_) => Err(unusable(file, "its header is invalid")),
+            Err(error) => Err(unusable(file, format!("its header cannot be decoded: {error}"))),
         }
     }
 
@@ -122,35 +122,47 @@ impl SnapshotHeader {
         if digests_of(state) == self.digests() {
             Ok(())
         } else {
-            Err(bad(file, "its state does not match the digests in its header"))
+            Err(unusable(file, "its state does not match the digests in its header"))
         }
     }
 }
 
-fn bad(file: &SnapshotFile, what: impl Into<String>) -> io::Error {
+fn unusable(file: &SnapshotFile, what: impl Into<String>) -> io::Error {
     let text = format!("cannot use snapshot {}: {}", file.path().display(), what.into());
     io::Error::new(io::ErrorKind::InvalidData, text)
+}
+
+/// The verified content of a snapshot file.
+#[derive(Debug)]
+pub struct LoadedSnapshot {
+    pub header: SnapshotHeader,
+    pub state: State,
+}
+
+/// TEMPORARY
+pub fn load(file: &SnapshotFile) -> io::Result<(SnapshotHeader, State)> {
+    read(file).map(|loaded| (loaded.header, loaded.state))
 }
 
 /// Reads a whole snapshot and verifies it: the file's hash, and the digests of the state. Blocks.
 ///
 /// # Errors
 /// If the snapshot is invalid. The error has the location.
-pub fn load(file: &SnapshotFile) -> io::Result<(SnapshotHeader, State)> {
-    let (header, state) = load_bare(file)?;
-    let state = whole(state).map_err(|error| bad(file, error.to_string()))?;
-    Ok((header, state))
+pub fn read(file: &SnapshotFile) -> io::Result<LoadedSnapshot> {
+    let LoadedSnapshot { header, state } = read_bare(file)?;
+    let state = whole(state).map_err(|error| unusable(file, error.to_string()))?;
+    Ok(LoadedSnapshot { header, state })
 }
 
-/// Like [`load`], but returns a [bare](State::bare) state with its digest.
+/// Like [`read`], but returns a [bare](State::bare) state with its digest.
 ///
 /// # Errors
 /// If the snapshot is invalid. The error has the location.
-pub(crate) fn load_bare(file: &SnapshotFile) -> io::Result<(SnapshotHeader, State)> {
+pub(crate) fn read_bare(file: &SnapshotFile) -> io::Result<LoadedSnapshot> {
     let header = SnapshotHeader::read(file)?;
     let state = if runs_inline() { decode_inline(file) } else { decode_in_parallel(file) }?;
     header.check(file, &state)?;
-    Ok((header, state))
+    Ok(LoadedSnapshot { header, state })
 }
 
 /// Decodes a snapshot's body on this thread. Reading it to its end verifies the file's hash.
@@ -158,12 +170,12 @@ fn decode_inline(file: &SnapshotFile) -> io::Result<State> {
     let mut body = file.body();
     let chunks = std::iter::from_fn(|| read_piece(&mut body).transpose());
     let pieces = chunks.enumerate().map(|(index, chunk)| SnapshotPiece::read(index, chunk));
-    State::from_snapshot_pieces(pieces).map_err(|error| bad(file, describe(&error)))
+    State::from_snapshot_pieces(pieces).map_err(|error| unusable(file, describe(&error)))
 }
 
 /// One thread reads a snapshot's body, several decode and hash the pieces round-robin, and this one assembles them.
 fn decode_in_parallel(file: &SnapshotFile) -> io::Result<State> {
-    let decoders = thread::available_parallelism().map_or(1, usize::from).min(MOST_DECODERS);
+    let decoders = thread::available_parallelism().map_or(1, usize::from).min(MAX_DECODERS);
     let (state, read) = thread::scope(|scope| {
         let (chunks, pieces): (Vec<_>, Vec<_>) = (0..decoders)
             .map(|_| {
@@ -184,7 +196,7 @@ fn decode_in_parallel(file: &SnapshotFile) -> io::Result<State> {
         let state = State::from_snapshot_pieces(pieces);
         (state, joined(reading))
     });
-    let state = state.map_err(|error| bad(file, describe(&error)))?;
+    let state = state.map_err(|error| unusable(file, describe(&error)))?;
     read?;
     Ok(state)
 }
@@ -197,7 +209,11 @@ fn read_pieces(file: &SnapshotFile, decoders: &[SyncSender<EncodedPiece>]) -> io
             return Ok(());
         }
     }
-    if body.read(&mut [0])? == 0 { Ok(()) } else { Err(bad(file, "it has unexpected data after the state")) }
+    if body.read(&mut [0])? == 0 {
+        Ok(())
+    } else {
+        Err(unusable(file, "it has unexpected data after the state"))
+    }
 }
 
 /// Completes a bare state, using this thread and two others.
@@ -258,7 +274,7 @@ fn read_piece(input: &mut impl Read) -> io::Result<Option<Vec<u8>>> {
 /// If nothing is applied yet, or I/O fails.
 pub fn write(store: &SnapshotStore, view: &View, checkpoints: &Checkpoints) -> io::Result<SnapshotFile> {
     let applied = view.applied.ok_or_else(|| io::Error::other("no entry has been applied yet"))?;
-    let header = SnapshotHeader::of(view, checkpoints);
+    let header = SnapshotHeader::for_view(view, checkpoints);
     let mut writer = store.create(applied.into(), &header.encode())?;
     let mut began = Instant::now();
     for piece in view.state.snapshot_chunks() {
@@ -267,6 +283,15 @@ pub fn write(store: &SnapshotStore, view: &View, checkpoints: &Checkpoints) -> i
         began = Instant::now();
     }
     Ok(writer.finish()?)
+}
+
+/// A snapshot may not fit on the disk.
+#[derive(Debug, thiserror::Error)]
+#[error("the disk of {node} has {} free, and a snapshot may need {}", Size(*free), Size(*needed))]
+pub(crate) struct SnapshotSpaceError {
+    node: String,
+    free: u64,
+    needed: u64,
 }
 
 /// The newest snapshot, and how much was applied since it was made.
@@ -280,8 +305,8 @@ struct Inner {
     newest: Mutex<Option<(SnapshotMeta, SnapshotFile)>>,
     /// Encoded bytes of all entries applied since the start.
     applied_bytes: AtomicU64,
-    /// The same when the newest snapshot was made.
-    applied_bytes_then: AtomicU64,
+    /// The value of `applied_bytes` when the newest snapshot was made.
+    applied_bytes_at_snapshot: AtomicU64,
     building: AtomicBool,
 }
 
@@ -311,12 +336,12 @@ impl SnapshotState {
     }
 
     fn settle(&self, applied_bytes: u64) {
-        self.inner.applied_bytes_then.store(applied_bytes, Ordering::Relaxed);
+        self.inner.applied_bytes_at_snapshot.store(applied_bytes, Ordering::Relaxed);
     }
 
     /// Bytes of entries that were applied since the newest snapshot.
     pub(crate) fn bytes_since(&self) -> u64 {
-        let then = self.inner.applied_bytes_then.load(Ordering::Relaxed);
+        let then = self.inner.applied_bytes_at_snapshot.load(Ordering::Relaxed);
         self.inner.applied_bytes.load(Ordering::Relaxed).saturating_sub(then)
     }
 
@@ -340,21 +365,16 @@ impl SnapshotState {
     ///
     /// # Errors
     /// If there is not enough space.
-    pub(crate) fn check_disk_space(&self, space: &DiskSpace) -> Result<(), String> {
+    pub(crate) fn check_disk_space(&self, space: &DiskSpace) -> Result<(), SnapshotSpaceError> {
         let usage = space.room();
         let needed = self.newest_bytes().saturating_add(self.bytes_since()).saturating_add(usage.mark / 2);
         if usage.free >= needed {
             return Ok(());
         }
-        Err(format!(
-            "the disk of {} has {} free, and a snapshot may need {}",
-            space.node(),
-            Size(usage.free),
-            Size(needed)
-        ))
+        Err(SnapshotSpaceError { node: space.node().to_owned(), free: usage.free, needed })
     }
 
-    /// Whether one is being made.
+    /// Whether a snapshot is being made.
     pub(crate) fn is_building(&self) -> bool {
         self.inner.building.load(Ordering::Acquire)
     }
@@ -419,12 +439,12 @@ mod tests {
         let applied = Some(LogId::new(1.into(), 7));
         let membership = StoredMembership::default();
         let view = View { state: State::new(), applied, membership };
-        let header = SnapshotHeader::of(&view, &Checkpoints::default());
+        let header = SnapshotHeader::for_view(&view, &Checkpoints::default());
         let mut writer = store.create(LogId::new(1.into(), 7).into(), &header.encode()).unwrap();
         let head = view.state.snapshot_chunks().next().unwrap();
         // More than all queues hold.
-        (0..20 * PIECES_AHEAD * MOST_DECODERS).for_each(|_| write_piece(&mut writer, &head).unwrap());
-        let error = load(&writer.finish().unwrap()).unwrap_err();
+        (0..20 * PIECES_AHEAD * MAX_DECODERS).for_each(|_| write_piece(&mut writer, &head).unwrap());
+        let error = read(&writer.finish().unwrap()).unwrap_err();
         assert!(error.to_string().ends_with("chunk 1 is missing or out of order"), "{error}");
     }
 }

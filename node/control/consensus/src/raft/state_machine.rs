@@ -27,7 +27,9 @@ use tokio::task::yield_now;
 use super::fatal::PanicGuard;
 use super::folding::{Folding, decoded, position_before};
 use super::local_node::LocalNode;
-use super::snapshots::{Snapshot, SnapshotBuilder, SnapshotHeader, SnapshotState, load, load_bare, whole};
+use super::snapshots::{
+    self, LoadedSnapshot, Snapshot, SnapshotBuilder, SnapshotHeader, SnapshotState, whole,
+};
 use crate::history::checkpoints::{Checkpoint, Checkpoints};
 use crate::history::{AppliedEntry, FEED_BYTES, Recorder, digests_of};
 use crate::replica::{Publisher, Replica, View};
@@ -37,7 +39,7 @@ const BATCH_ENTRIES: usize = 64;
 /// The task yields after folding for this long. Yielding after each entry would cost more than most entries do.
 const PAUSE_AFTER: Duration = Duration::from_millis(1);
 /// A longer entry, bytes, is applied to a copy: it would keep readers waiting for more than a few milliseconds.
-const LONG_ENTRY: usize = 256 * 1024;
+const LONG_ENTRY_BYTES: usize = 256 * 1024;
 /// The number of records that an entry changes under load. Updating the digest costs one hash per change, and
 /// recomputing it costs one per sandbox.
 const CHANGED_AT_ONCE: u64 = 64;
@@ -54,8 +56,9 @@ pub struct StateMachine {
     _guard: PanicGuard,
 }
 
-/// The other components that observe the state machine.
-pub(crate) struct Observers {
+/// A state machine, and the handles through which other components observe it.
+pub(crate) struct OpenedMachine {
+    pub(crate) machine: StateMachine,
     pub(crate) replica: Replica,
     pub(crate) recorder: Recorder,
     pub(crate) snapshots: SnapshotState,
@@ -71,15 +74,14 @@ impl StateMachine {
         local: Arc<LocalNode>,
         store: SnapshotStore,
         log: LogReader,
-    ) -> io::Result<(Self, Observers)> {
+    ) -> io::Result<OpenedMachine> {
         let snapshots = SnapshotState::default();
         if let Some(file) = store.open_newest(|before| log.follows(before.map(|id| id.index)))? {
             snapshots.set_newest(SnapshotHeader::read(&file)?.meta, file);
         }
         let (publisher, replica) = Publisher::new();
         let recorder = Recorder::new(FEED_BYTES);
-        let observers = Observers { replica, recorder: recorder.clone(), snapshots: snapshots.clone() };
-        let folding = Folding::new(recorder, snapshots)?;
+        let folding = Folding::new(recorder.clone(), snapshots.clone())?;
         let machine = Self {
             _guard: local.fatal.on_panic("the state machine"),
             local,
@@ -89,13 +91,13 @@ impl StateMachine {
             store,
             folded_since_pause: Duration::ZERO,
         };
-        Ok((machine, observers))
+        Ok(OpenedMachine { machine, replica, recorder, snapshots })
     }
 
-    /// Begins with the newest snapshot, if there is one. Nobody reads the state until [`Self::show`].
+    /// Begins with the newest snapshot, if there is one. Nobody reads the state until [`Self::publish`].
     pub(super) async fn begin(&mut self) -> io::Result<()> {
         if let Some(newest) = self.folding.snapshots.newest() {
-            return self.install(&newest.meta, newest.snapshot, load_bare).await;
+            return self.install(&newest.meta, newest.snapshot, snapshots::read_bare).await;
         }
         self.publisher.change(|view| view.state = State::new().bare());
         Ok(())
@@ -103,7 +105,7 @@ impl StateMachine {
 
     /// Prepares to replay `entries` entries without watchers. If they are many, the digest is recomputed at the end,
     /// with the indexes.
-    pub(super) fn expect(&mut self, entries: u64) {
+    pub(super) fn prepare_replay(&mut self, entries: u64) {
         self.publisher.change(|view| {
             if entries.saturating_mul(CHANGED_AT_ONCE) > view.state.sandbox_count() as u64 {
                 view.state = std::mem::take(&mut view.state).bare();
@@ -112,7 +114,7 @@ impl StateMachine {
     }
 
     /// Publishes the state. Blocks for one pass over all records.
-    pub(super) fn show(self) -> io::Result<Self> {
+    pub(super) fn publish(self) -> io::Result<Self> {
         self.publisher.change(|view| {
             view.state = whole(std::mem::take(&mut view.state)).map_err(|error| {
                 let text = format!("the log yields an inconsistent state: {error}");
@@ -133,27 +135,28 @@ impl StateMachine {
     /// clones a tree node per changed record. Only during a long entry do they get the previous state.
     fn apply_one(&mut self, entry: LogEntry) -> io::Result<Applied> {
         let entry = decoded(entry);
-        let is_long = matches!(&entry.payload, EntryPayload::Normal(data) if data.bytes().len() > LONG_ENTRY);
+        let is_long =
+            matches!(&entry.payload, EntryPayload::Normal(data) if data.bytes().len() > LONG_ENTRY_BYTES);
         let apply = |view: &mut View| {
-            let (answer, applied) = self.folding.fold(view, entry)?;
-            if let Some(applied) = applied {
+            let folded = self.folding.fold(view, entry)?;
+            if let Some(applied) = folded.history {
                 self.folding.recorder.applied(applied, digests_of(&view.state));
             }
-            Ok(answer)
+            Ok(folded.result)
         };
         if !is_long {
             return self.publisher.change(apply);
         }
         let mut view = View::clone(&self.publisher.view());
-        let answer = apply(&mut view)?;
+        let response = apply(&mut view)?;
         self.publisher.publish(view);
-        Ok(answer)
+        Ok(response)
     }
 
     /// Applies entries that nobody watches. Returns those that are part of the history.
     pub(super) fn fold_all(&mut self, entries: Vec<LogEntry>) -> io::Result<Vec<AppliedEntry>> {
         self.publisher.change(|view| {
-            let folded = entries.into_iter().map(|entry| Ok(self.folding.fold(view, entry)?.1));
+            let folded = entries.into_iter().map(|entry| Ok(self.folding.fold(view, entry)?.history));
             folded.filter_map(Result::transpose).collect()
         })
     }
@@ -171,10 +174,10 @@ impl StateMachine {
     }
 
     /// Notifies watchers, then responds to the proposers of the applied entries.
-    fn notify(&self, answers: &mut Vec<(ApplyResponder<TypeConfig>, Applied)>) -> io::Result<()> {
+    fn notify(&self, responses: &mut Vec<(ApplyResponder<TypeConfig>, Applied)>) -> io::Result<()> {
         self.learn_cluster_id()?;
         self.publisher.announce();
-        for (responder, applied) in answers.drain(..) {
+        for (responder, applied) in responses.drain(..) {
             responder.send(applied);
         }
         Ok(())
@@ -185,16 +188,18 @@ impl StateMachine {
         &mut self,
         meta: &SnapshotMeta,
         snapshot: SnapshotFile,
-        read: fn(&SnapshotFile) -> io::Result<(SnapshotHeader, State)>,
+        read: fn(&SnapshotFile) -> io::Result<LoadedSnapshot>,
     ) -> io::Result<()> {
         let file = snapshot.clone();
-        let (header, state) = try_blocking(move || read(&file)).await.map_err(io::Error::other)??;
+        let LoadedSnapshot { header, state } =
+            try_blocking(move || read(&file)).await.map_err(io::Error::other)??;
         let last =
             header.meta.last_log_id.ok_or_else(|| io::Error::other("the snapshot covers no log entry"))?;
         if header.meta != *meta {
             let text = format!("the snapshot contains {}, but was announced as {meta}", header.meta);
             return Err(io::Error::new(io::ErrorKind::InvalidData, text));
         }
+        // The snapshot's checkpoints are positions in the log before it, so they are useless to a node without that log.
         let kept = if self.has_logged(last).await {
             let mut kept = Checkpoints::restore(header.checkpoints).map_err(|at| {
                 io::Error::other(format!("the snapshot's checkpoint {at:?} is out of order"))
@@ -240,21 +245,21 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     {
         // Take whatever is ready. A partial batch does not wait for more.
         let mut batches = entries.ready_chunks(BATCH_ENTRIES);
-        let mut answers = Vec::new();
+        let mut responses = Vec::new();
         while let Some(batch) = batches.next().await {
             for item in batch {
                 let (entry, responder) = item?;
                 let began = Instant::now();
                 let applied = self.apply_one(entry)?;
                 self.folded_since_pause += began.elapsed();
-                answers.extend(responder.map(|responder| (responder, applied)));
+                responses.extend(responder.map(|responder| (responder, applied)));
                 // An entry can hold thousands of events. Yield, because Raft's heartbeats may share this thread.
                 if self.folded_since_pause >= PAUSE_AFTER {
                     self.folded_since_pause = Duration::ZERO;
                     yield_now().await;
                 }
             }
-            self.notify(&mut answers)?;
+            self.notify(&mut responses)?;
         }
         Ok(())
     }
@@ -277,7 +282,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         meta: &SnapshotMeta,
         snapshot: SnapshotFile,
     ) -> Result<(), io::Error> {
-        self.install(meta, snapshot, load).await
+        self.install(meta, snapshot, snapshots::read).await
     }
 
     async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot>, io::Error> {

@@ -13,8 +13,8 @@ use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 use tonic::{Status, Streaming};
 
-use super::codec;
-use super::snapshots::{Snapshot, load};
+use super::snapshots::Snapshot;
+use super::{codec, snapshots};
 
 /// The transfer fails if the sender is idle this long. It can be resumed.
 const IDLE_TIMEOUT: Duration = Duration::from_mins(1);
@@ -84,11 +84,18 @@ fn last_log_id(meta: &SnapshotMeta) -> Result<LogId, Status> {
     meta.last_log_id.ok_or_else(|| Status::invalid_argument("the snapshot covers no log entry"))
 }
 
+/// A snapshot from the leader.
+pub(super) struct Received {
+    /// The sender's vote.
+    pub(super) vote: Vote,
+    pub(super) snapshot: Snapshot,
+}
+
 /// Receives a whole snapshot. It is verified, and stored under its name, when this returns.
 pub(super) async fn receive(
     store: &SnapshotStore,
     mut chunks: Streaming<SnapshotChunk>,
-) -> Result<(Vote, Snapshot), TransferError> {
+) -> Result<Received, TransferError> {
     let mut chunk = next(&mut chunks).await?;
     let head: TransferHead =
         codec::decode(&chunk.head).map_err(|error| Status::invalid_argument(error.to_string()))?;
@@ -105,12 +112,12 @@ pub(super) async fn receive(
     let announced = meta.clone();
     let check = move |file: &SnapshotFile| {
         // The file may be intact although the state was corrupt in the sender's memory.
-        let (header, _) = load(file).map_err(|error| describe(&error))?;
+        let header = snapshots::read(file).map_err(|error| describe(&error))?.header;
         let same = header.meta == announced;
         same.then_some(()).ok_or_else(|| "its header differs from the announced one".to_owned())
     };
     let snapshot = receiver.finish(check).await?;
-    Ok((head.vote, Snapshot { meta, snapshot }))
+    Ok(Received { vote: head.vote, snapshot: Snapshot { meta, snapshot } })
 }
 
 /// openraft takes these for granted, and panics if they are wrong.

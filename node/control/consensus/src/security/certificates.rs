@@ -24,6 +24,7 @@ pub(super) fn load(dir: &Path, name: &str) -> Result<Credentials, Error> {
             identity.path()
         )));
     }
+    // Only the error matters: an unusable issuer is reported at the start, and not at the first renewal.
     Authority::load(dir)?;
     if credentials.expires() < SystemTime::now() && !renew_if_due(&credentials)? {
         return Err(invalid(format!(
@@ -77,9 +78,8 @@ fn renew_if_due(credentials: &Credentials) -> Result<bool, Error> {
     if credentials.reload().is_err() || !credentials.certificate().issued_by_sandkeeper {
         return Ok(false);
     }
-    let (current, Some(issuer)) = (credentials.certificate(), Authority::load(dir)?) else {
-        return Ok(false);
-    };
+    let current = credentials.certificate();
+    let Some(issuer) = Authority::load(dir)? else { return Ok(false) };
     // A certificate that the issuer's own root signed is as good as one of the issuer.
     let same_ca = [&issuer.info().subject, &issuer.info().issuer].contains(&&current.issuer);
     if same_ca && SystemTime::now() < current.renew_at() {

@@ -13,6 +13,7 @@ pub(super) fn exists(data_dir: &Path) -> Result<bool, StorageError> {
     path.try_exists().map_err(failed("read", &path))
 }
 
+/// Marks the data directory as secured, durably.
 pub fn write(data_dir: &Path) -> Result<(), StorageError> {
     create_directory(data_dir)?;
     write_atomically(&data_dir.join(FILE), NOTE.as_bytes())

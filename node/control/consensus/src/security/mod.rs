@@ -14,16 +14,18 @@ use std::time::Duration;
 
 use sandkeeper_async::try_blocking;
 use sandkeeper_control_log::storage::{StorageError, describe};
+use sandkeeper_control_settings::Config;
 use sandkeeper_pki::CertificateInfo;
 use sandkeeper_statemachine::{SECURITY_SINCE, State, Timestamp};
+use sandkeeper_system::unix_time;
 use sandkeeper_transport::tls::Credentials;
 use tokio::sync::watch;
 use tokio::time::sleep;
 use tracing::{info, warn};
 
-pub use self::ports::Port;
 use crate::replica::Replica;
-use sandkeeper_control_settings::Config;
+
+pub use self::ports::Port;
 
 /// The least time between two checks of the state for a new mode or new revocations.
 const CHECK_INTERVAL: Duration = Duration::from_millis(50);
@@ -114,15 +116,12 @@ impl NodeSecurity {
 
     /// When this node's certificate or one of its CAs expires, in Unix nanoseconds. 0 if it has no certificate.
     pub fn expire_time(&self) -> i64 {
-        let since_epoch =
-            self.credentials().and_then(|own| own.expires().duration_since(std::time::UNIX_EPOCH).ok());
-        since_epoch.map_or(0, |time| i64::try_from(time.as_nanos()).unwrap_or(i64::MAX))
+        self.credentials().map_or(0, |own| unix_time::to_nanos(own.expires()))
     }
 
     fn is_revoked(&self, certificate: &CertificateInfo) -> bool {
-        let (Some(identity), Some(replica)) = (&certificate.identity, self.0.replica.get()) else {
-            return false;
-        };
+        let Some(identity) = &certificate.identity else { return false };
+        let Some(replica) = self.0.replica.get() else { return false };
         let path = identity.path();
         let enrolled = Timestamp(certificate.enrolled_nanos());
         replica.look(|view| view.state.is_revoked(&path, enrolled))
@@ -163,7 +162,8 @@ impl NodeSecurity {
                 return error;
             }
             let revocations = Some(replica.look(|view| summarize_revocations(&view.state)));
-            if std::mem::replace(&mut known, revocations) != revocations {
+            if known != revocations {
+                known = revocations;
                 self.0.changed.send_replace(());
                 if self.credentials().is_some_and(|own| self.is_revoked(&own.certificate())) {
                     warn!(

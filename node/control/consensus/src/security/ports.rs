@@ -24,7 +24,9 @@ pub enum Port {
 }
 
 impl Port {
-    pub(crate) fn name(self) -> &'static str {
+    /// Its name in logs and metrics.
+    #[doc(hidden)]
+    pub fn name(self) -> &'static str {
         match self {
             Self::Api => "api",
             Self::Peer => "peer",
@@ -68,7 +70,8 @@ impl NodeSecurity {
     }
 
     /// How many connections to `port` were refused or did not complete their handshake.
-    pub(crate) fn failed_handshakes(&self, port: Port) -> u64 {
+    #[doc(hidden)]
+    pub fn failed_handshakes(&self, port: Port) -> u64 {
         self.0.failures.counts[port as usize].load(Ordering::Relaxed)
     }
 

@@ -6,7 +6,7 @@ use crate::history::Digests;
 
 /// The digests of another voter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Answer {
+pub struct VoterDigests {
     /// The voter.
     pub node: NodeId,
     /// Its digests at the requested revision.
@@ -25,24 +25,25 @@ pub enum Verdict {
 }
 
 /// Judges a node's digests. `votes` is whether the node is a voter, `voters` is the total number of voters,
-/// and `answers` has one entry for each other voter that responded.
+/// and `responses` has one entry for each other voter that responded.
 ///
 /// A silent voter counts for neither side, and the majority is that of all voters, so a node never stops
 /// because others are unreachable. Digests of another revision are ignored.
-pub fn judge(own: Digests, votes: bool, answers: &[Answer], voters: usize) -> Verdict {
+pub fn judge(own: Digests, votes: bool, responses: &[VoterDigests], voters: usize) -> Verdict {
     let majority = voters / 2 + 1;
-    let count = |digests: Digests| answers.iter().filter(|answer| answer.digests == digests).count();
+    let count = |digests: Digests| responses.iter().filter(|response| response.digests == digests).count();
     if count(own) + usize::from(votes) >= majority {
         return Verdict::Confirmed;
     }
-    let mut against = dissenters(own, answers).map(|answer| answer.digests);
+    let mut against = dissenters(own, responses).map(|response| response.digests);
     against.find(|digests| count(*digests) >= majority).map_or(Verdict::Open, Verdict::Outvoted)
 }
 
 /// The voters that have different digests at the same revision.
-pub fn dissenters(own: Digests, answers: &[Answer]) -> impl Iterator<Item = Answer> {
-    let differs = move |answer: &&Answer| answer.digests.revision == own.revision && answer.digests != own;
-    answers.iter().filter(differs).copied()
+pub fn dissenters(own: Digests, responses: &[VoterDigests]) -> impl Iterator<Item = VoterDigests> {
+    let differs =
+        move |response: &&VoterDigests| response.digests.revision == own.revision && response.digests != own;
+    responses.iter().filter(differs).copied()
 }
 
 #[cfg(test)]
@@ -58,13 +59,13 @@ mod tests {
     }
 
     /// Each letter is one response. This node has `a`.
-    fn verdict(votes: bool, answers: &str, voters: usize) -> Verdict {
-        judge(digests('a'), votes, &answers_of(answers), voters)
+    fn verdict(votes: bool, responses: &str, voters: usize) -> Verdict {
+        judge(digests('a'), votes, &answers_of(responses), voters)
     }
 
-    fn answers_of(letters: &str) -> Vec<Answer> {
-        let answer = |(node, letter)| Answer { node, digests: digests(letter) };
-        (1..).zip(letters.chars()).map(answer).collect()
+    fn answers_of(letters: &str) -> Vec<VoterDigests> {
+        let response = |(node, letter)| VoterDigests { node, digests: digests(letter) };
+        (1..).zip(letters.chars()).map(response).collect()
     }
 
     #[test]
@@ -95,11 +96,11 @@ mod tests {
             (5, "bbcc", Verdict::Open),
             (5, "cbbb", outvoted),
         ];
-        for (voters, answers, expected) in table {
+        for (voters, responses, expected) in table {
             assert_eq!(
-                verdict(true, answers, voters),
+                verdict(true, responses, voters),
                 expected,
-                "{voters} voters, the others say {answers:?}"
+                "{voters} voters, the others say {responses:?}"
             );
         }
     }
@@ -115,32 +116,32 @@ mod tests {
             (3, "aab", Verdict::Confirmed),
             (3, "abb", outvoted),
         ];
-        for (voters, answers, expected) in table {
-            assert_eq!(verdict(false, answers, voters), expected, "{voters} voters say {answers:?}");
+        for (voters, responses, expected) in table {
+            assert_eq!(verdict(false, responses, voters), expected, "{voters} voters say {responses:?}");
         }
     }
 
     #[test]
     fn either_digest_makes_a_difference() {
         let other_history = Digests { history: Digest([9; 32]), ..digests('a') };
-        let answers = [1, 2].map(|node| Answer { node, digests: other_history });
-        assert_eq!(judge(digests('a'), true, &answers, 3), Verdict::Outvoted(other_history));
-        assert_eq!(dissenters(digests('a'), &answers).count(), 2);
+        let responses = [1, 2].map(|node| VoterDigests { node, digests: other_history });
+        assert_eq!(judge(digests('a'), true, &responses, 3), Verdict::Outvoted(other_history));
+        assert_eq!(dissenters(digests('a'), &responses).count(), 2);
     }
 
     #[test]
     fn digests_of_another_revision_are_ignored() {
-        let late = |node, letter| Answer { node, digests: Digests { revision: 8, ..digests(letter) } };
-        let answers = [late(1, 'b'), late(2, 'b')];
-        assert_eq!(judge(digests('a'), true, &answers, 3), Verdict::Open);
-        assert_eq!(dissenters(digests('a'), &answers).count(), 0);
+        let late = |node, letter| VoterDigests { node, digests: Digests { revision: 8, ..digests(letter) } };
+        let responses = [late(1, 'b'), late(2, 'b')];
+        assert_eq!(judge(digests('a'), true, &responses, 3), Verdict::Open);
+        assert_eq!(dissenters(digests('a'), &responses).count(), 0);
         assert_eq!(judge(digests('a'), true, &[late(1, 'a')], 3), Verdict::Open);
     }
 
     #[test]
     fn dissenters_are_named() {
-        let answers = answers_of("abac");
-        let nodes: Vec<_> = dissenters(digests('a'), &answers).map(|answer| answer.node).collect();
+        let responses = answers_of("abac");
+        let nodes: Vec<_> = dissenters(digests('a'), &responses).map(|response| response.node).collect();
         assert_eq!(nodes, [2, 4]);
     }
 }

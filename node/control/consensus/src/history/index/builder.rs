@@ -10,16 +10,16 @@ use sandkeeper_statemachine::Revision;
 use tokio::time::{Instant, sleep};
 
 use super::SubjectIndex;
-use super::section::Open;
+use super::section::OpenSection;
 use crate::history::{History, HistoryError};
 
 /// Encoded entries that are read at a time, bytes.
 const READ_BYTES: usize = 256 * 1024;
 /// How often the start of the history is checked, with or without new events.
-const IDLE: Duration = Duration::from_secs(1);
+const PRUNE_INTERVAL: Duration = Duration::from_secs(1);
 /// New events are batched for this long, because indexing each entry separately would cost more than the entry itself.
 /// Readers scan unindexed events, which stay in memory far longer than this.
-const GATHERS: Duration = Duration::from_millis(50);
+const BATCHING_DELAY: Duration = Duration::from_millis(50);
 
 /// Keeps the index up to date, for as long as it is polled.
 ///
@@ -27,19 +27,19 @@ const GATHERS: Duration = Duration::from_millis(50);
 /// If this node's disk fails.
 pub async fn run(history: History, index: SubjectIndex) -> Result<(), StorageError> {
     let mut oldest = 0;
-    let mut look = Instant::now();
+    let mut next_prune = Instant::now();
     loop {
-        if look <= Instant::now() {
+        if next_prune <= Instant::now() {
             oldest = history.oldest_revision();
             let pruned = index.clone();
-            blocking(&index, move || pruned.prune(oldest)).await?;
-            look = Instant::now() + IDLE;
+            on_disk(&index, move || pruned.prune(oldest)).await?;
+            next_prune = Instant::now() + PRUNE_INTERVAL;
         }
         let newest = history.newest_revision();
         let Some((from, to)) = index.gap(oldest, newest) else {
             // Check again in any case: new events, a timeout or a shutdown.
-            let _ = history.wait_newer(newest, look).await;
-            sleep(GATHERS).await;
+            let _ = history.wait_newer(newest, next_prune).await;
+            sleep(BATCHING_DELAY).await;
             continue;
         };
         let done = if to == newest {
@@ -48,43 +48,43 @@ pub async fn run(history: History, index: SubjectIndex) -> Result<(), StorageErr
             fill(&history, &index, from, to).await
         };
         match done {
-            Err(Stop::Disk(fault)) => return Err(fault),
-            Err(Stop::History(HistoryError::Fault(why))) => {
+            Err(BuildError::Disk(fault)) => return Err(fault),
+            Err(BuildError::History(HistoryError::Fault(why))) => {
                 tracing::error!(%why, "cannot build the history index because the history cannot be read");
-                sleep(IDLE).await;
+                sleep(PRUNE_INTERVAL).await;
             }
             Ok(()) => {}
             // It was purged meanwhile.
-            Err(Stop::History(_)) => look = Instant::now(),
+            Err(BuildError::History(_)) => next_prune = Instant::now(),
         }
     }
 }
 
-enum Stop {
+enum BuildError {
     Disk(StorageError),
     History(HistoryError),
 }
 
-impl From<StorageError> for Stop {
+impl From<StorageError> for BuildError {
     fn from(fault: StorageError) -> Self {
         Self::Disk(fault)
     }
 }
 
-impl From<HistoryError> for Stop {
+impl From<HistoryError> for BuildError {
     fn from(error: HistoryError) -> Self {
         Self::History(error)
     }
 }
 
 /// Appends the next entries to the newest section.
-async fn follow(history: &History, index: &SubjectIndex, from: Revision) -> Result<(), Stop> {
+async fn follow(history: &History, index: &SubjectIndex, from: Revision) -> Result<(), BuildError> {
     for applied in history.read_here(from, READ_BYTES).await? {
         index.append(std::slice::from_ref(&applied));
         let full = index.sections.read().open.as_ref().filter(|open| open.is_full(applied.index)).cloned();
         if let Some(open) = full {
             let closing = index.clone();
-            blocking(index, move || closing.close(&open)).await?;
+            on_disk(index, move || closing.close(&open)).await?;
         }
         applied.count_as_work().await;
     }
@@ -92,8 +92,13 @@ async fn follow(history: &History, index: &SubjectIndex, from: Revision) -> Resu
 }
 
 /// Builds one section for a gap before existing sections.
-async fn fill(history: &History, index: &SubjectIndex, from: Revision, to: Revision) -> Result<(), Stop> {
-    let mut section: Option<Open> = None;
+async fn fill(
+    history: &History,
+    index: &SubjectIndex,
+    from: Revision,
+    to: Revision,
+) -> Result<(), BuildError> {
+    let mut section: Option<OpenSection> = None;
     let mut next = from;
     'section: while next <= to {
         let entries = history.read_here(next, READ_BYTES).await?;
@@ -101,7 +106,7 @@ async fn fill(history: &History, index: &SubjectIndex, from: Revision, to: Revis
             break;
         }
         for applied in entries.iter().take_while(|applied| applied.first_revision <= to) {
-            let open = section.get_or_insert_with(|| Open::new(applied));
+            let open = section.get_or_insert_with(|| OpenSection::new(applied));
             open.add(applied);
             next = open.next();
             if open.is_full(applied.index) {
@@ -112,12 +117,13 @@ async fn fill(history: &History, index: &SubjectIndex, from: Revision, to: Revis
     }
     if let Some(section) = section {
         let closing = index.clone();
-        blocking(index, move || closing.close(&section)).await?;
+        on_disk(index, move || closing.close(&section)).await?;
     }
     Ok(())
 }
 
-async fn blocking(
+/// Runs work on the index's files on a blocking thread. If that thread fails, the error names the directory.
+async fn on_disk(
     index: &SubjectIndex,
     work: impl FnOnce() -> Result<(), StorageError> + Send + 'static,
 ) -> Result<(), StorageError> {

@@ -6,7 +6,7 @@ use sandkeeper_statemachine::{
 };
 
 /// A tag and two names, each with a length prefix.
-const LONGEST: usize = 3 * 8 + 16 + 2 * MAX_LABEL_BYTES;
+const MAX_HASHED_BYTES: usize = 3 * 8 + 16 + 2 * MAX_LABEL_BYTES;
 
 /// The volume in whose history an event appears. The creation of a snapshot appears in that of its origin.
 pub fn volume_of(event: &Event) -> Option<&VolumeName> {
@@ -41,12 +41,12 @@ impl Key {
             SandboxId::Strong(uuid) => uuid.as_bytes(),
             SandboxId::Adopted(name) => name.as_str().as_bytes(),
         };
-        Self::of(&[b"sandbox", bytes])
+        Self::from_parts(&[b"sandbox", bytes])
     }
 
     /// All sandboxes that ever had this name.
     pub fn name(namespace: &Label, name: &Label) -> Self {
-        Self::of(&[b"name", namespace.as_str().as_bytes(), name.as_str().as_bytes()])
+        Self::from_parts(&[b"name", namespace.as_str().as_bytes(), name.as_str().as_bytes()])
     }
 
     /// All volumes that ever had this name.
@@ -57,20 +57,20 @@ impl Key {
             VolumeKind::Disk => b"disk",
             VolumeKind::Machine => b"machine",
         };
-        Self::of(&[word, namespace.as_str().as_bytes(), base.as_str().as_bytes()])
+        Self::from_parts(&[word, namespace.as_str().as_bytes(), base.as_str().as_bytes()])
     }
 
     pub fn agent(id: &AgentId) -> Self {
-        Self::of(&[b"agent", id.as_str().as_bytes()])
+        Self::from_parts(&[b"agent", id.as_str().as_bytes()])
     }
 
     pub fn namespace(namespace: &Label) -> Self {
-        Self::of(&[b"namespace", namespace.as_str().as_bytes()])
+        Self::from_parts(&[b"namespace", namespace.as_str().as_bytes()])
     }
 
     /// All changes to tokens, revocations, quotas, SSH keys and the security mode.
     pub fn access() -> Self {
-        Self::of(&[b"access"])
+        Self::from_parts(&[b"access"])
     }
 
     /// The keys of an event whose header names no subject.
@@ -80,8 +80,8 @@ impl Key {
     }
 
     /// Hashed in one piece: many small ones take twice as long, and each event has up to five keys.
-    fn of(parts: &[&[u8]]) -> Self {
-        let mut text = [0; LONGEST];
+    fn from_parts(parts: &[&[u8]]) -> Self {
+        let mut text = [0; MAX_HASHED_BYTES];
         let mut end = 0;
         for part in parts {
             for bytes in [&(part.len() as u64).to_le_bytes(), *part] {

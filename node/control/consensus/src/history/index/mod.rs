@@ -28,8 +28,8 @@ use parking_lot::RwLock;
 use sandkeeper_control_log::storage::StorageError;
 use sandkeeper_control_log::storage::files::{create_directory, failed};
 use sandkeeper_statemachine::Revision;
-pub use section::check as check_section;
-use section::{Corrupt, Open, Section};
+use section::{OpenSection, Section};
+pub use section::{SectionError, check as check_section};
 
 use crate::history::AppliedEntry;
 
@@ -68,7 +68,7 @@ struct Sections {
     /// On the disk, by their first revision.
     closed: BTreeMap<Revision, Arc<Section>>,
     /// The newest one.
-    open: Option<Open>,
+    open: Option<OpenSection>,
 }
 
 impl Sections {
@@ -93,8 +93,8 @@ impl SubjectIndex {
                 Ok(section) => {
                     closed.insert(section.from, Arc::new(section));
                 }
-                Err(Corrupt::Fault(fault)) => return Err(fault),
-                Err(Corrupt::Damaged(what)) => remove(&path, &what)?,
+                Err(SectionError::Fault(fault)) => return Err(fault),
+                Err(SectionError::Damaged(what)) => remove(&path, &what)?,
             }
         }
         let sections = Sections { closed, open: None };
@@ -121,8 +121,8 @@ impl SubjectIndex {
                     found.places.extend(places);
                     found.from = section.from;
                 }
-                Err(Corrupt::Fault(fault)) => return Err(fault),
-                Err(Corrupt::Damaged(what)) => {
+                Err(SectionError::Fault(fault)) => return Err(fault),
+                Err(SectionError::Damaged(what)) => {
                     self.sections.write().closed.remove(&section.from);
                     remove(section.path(), &what)?;
                     break;
@@ -146,7 +146,7 @@ impl SubjectIndex {
         let sections = self.sections.read();
         let mut end = newest;
         while end >= oldest.max(1) {
-            let open = sections.open.as_ref().filter(|open| open.covers(end)).map(Open::from);
+            let open = sections.open.as_ref().filter(|open| open.covers(end)).map(OpenSection::from);
             let Some(from) = open.or_else(|| sections.covering(end).map(|section| section.from)) else {
                 let before = sections.closed.range(..=end).next_back().map_or(0, |(_, section)| section.to);
                 let open = sections.open.as_ref().map(|open| open.next() - 1);
@@ -162,12 +162,12 @@ impl SubjectIndex {
     pub fn append(&self, entries: &[AppliedEntry]) {
         let mut sections = self.sections.write();
         for applied in entries {
-            sections.open.get_or_insert_with(|| Open::new(applied)).add(applied);
+            sections.open.get_or_insert_with(|| OpenSection::new(applied)).add(applied);
         }
     }
 
     /// Writes a section to disk and adds it to the index. Blocks.
-    fn close(&self, open: &Open) -> Result<(), StorageError> {
+    fn close(&self, open: &OpenSection) -> Result<(), StorageError> {
         let section = Arc::new(open.write(&self.directory)?);
         let mut sections = self.sections.write();
         sections.closed.insert(section.from, Arc::clone(&section));
@@ -177,9 +177,9 @@ impl SubjectIndex {
 
     /// Builds and writes sections of at least `events` events. It blocks.
     pub fn fill(&self, applied: &[AppliedEntry], events: u64) -> Result<(), StorageError> {
-        let mut open: Option<Open> = None;
+        let mut open: Option<OpenSection> = None;
         for entry in applied {
-            let section = open.get_or_insert_with(|| Open::new(entry));
+            let section = open.get_or_insert_with(|| OpenSection::new(entry));
             section.add(entry);
             if section.next() - section.from() >= events {
                 self.close(section)?;

@@ -41,22 +41,24 @@ const MAX_BITS: u8 = 24;
 const MAX_BUCKET_BYTES: u32 = 16 << 20;
 
 /// Why a section can't be used.
-#[derive(Debug)]
-pub(super) enum Corrupt {
+#[derive(Debug, thiserror::Error)]
+pub enum SectionError {
     /// The section is damaged, and will be rebuilt.
+    #[error("{0}")]
     Damaged(String),
     /// An I/O error.
+    #[error("{}", describe(.0))]
     Fault(StorageError),
 }
 
-impl From<StorageError> for Corrupt {
+impl From<StorageError> for SectionError {
     fn from(fault: StorageError) -> Self {
         Self::Fault(fault)
     }
 }
 
-fn damaged(what: impl Into<String>) -> Corrupt {
-    Corrupt::Damaged(what.into())
+fn damaged(what: impl Into<String>) -> SectionError {
+    SectionError::Damaged(what.into())
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -69,14 +71,14 @@ struct Entry {
 
 /// A section that grows.
 #[derive(Clone)]
-pub(super) struct Open {
+pub(super) struct OpenSection {
     from: Revision,
     next: Revision,
     first_index: u64,
     entries: Vec<Entry>,
 }
 
-impl Open {
+impl OpenSection {
     /// Creates an empty section that starts at `first`.
     pub(super) fn new(first: &AppliedEntry) -> Self {
         let from = first.first_revision;
@@ -224,7 +226,7 @@ pub(super) struct Section {
 
 impl Section {
     /// Opens a file and reads its header.
-    pub(super) fn open(path: &Path) -> Result<Self, Corrupt> {
+    pub(super) fn open(path: &Path) -> Result<Self, SectionError> {
         let file = File::open(path).map_err(failed("open", path))?;
         let mut head = [0; HEAD_BYTES];
         read_at(&file, path, &mut head, 0)?;
@@ -247,7 +249,7 @@ impl Section {
     }
 
     /// The places of a key up to a revision, newest first.
-    pub(super) fn places(&self, key: Key, upto: Revision) -> Result<Vec<Place>, Corrupt> {
+    pub(super) fn places(&self, key: Key, upto: Revision) -> Result<Vec<Place>, SectionError> {
         let bucket = bucket_of(key, self.bits);
         let (_, bytes) = self.bucket(bucket)?;
         let places = self
@@ -257,7 +259,7 @@ impl Section {
     }
 
     /// The offset of a bucket and its verified bytes, including the checksum.
-    fn bucket(&self, bucket: usize) -> Result<(u64, Vec<u8>), Corrupt> {
+    fn bucket(&self, bucket: usize) -> Result<(u64, Vec<u8>), SectionError> {
         let mut ends = [0; 8];
         read_at(&self.file, &self.path, &mut ends, (HEAD_BYTES + 4 * bucket) as u64)?;
         let begin = (&ends[..4]).get_u32_le();
@@ -273,7 +275,7 @@ impl Section {
     }
 
     /// Verifies that all buckets are valid and fill the file. Returns the number of positions.
-    fn check(&self) -> Result<u64, Corrupt> {
+    fn check(&self) -> Result<u64, SectionError> {
         let buckets = 1_u64 << self.bits;
         let mut keys = 0;
         let mut expected = HEAD_BYTES as u64 + 4 * (buckets + 1);
@@ -319,15 +321,12 @@ impl Section {
 }
 
 /// Verifies a file and returns its number of positions.
-pub fn check(path: &Path) -> Result<u64, String> {
-    Section::open(path).and_then(|section| section.check()).map_err(|corrupt| match corrupt {
-        Corrupt::Damaged(what) => what,
-        Corrupt::Fault(fault) => describe(&fault),
-    })
+pub fn check(path: &Path) -> Result<u64, SectionError> {
+    Section::open(path)?.check()
 }
 
 /// Fills `bytes`. A short file counts as damaged.
-fn read_at(file: &File, path: &Path, bytes: &mut [u8], offset: u64) -> Result<(), Corrupt> {
+fn read_at(file: &File, path: &Path, bytes: &mut [u8], offset: u64) -> Result<(), SectionError> {
     match file.read_exact_at(bytes, offset) {
         Err(error) if error.kind() == std::io::ErrorKind::UnexpectedEof => Err(damaged("it is truncated")),
         read => Ok(read.map_err(failed("read", path))?),

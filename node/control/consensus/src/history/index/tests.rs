@@ -194,7 +194,7 @@ fn a_section_of_format_version_1_can_be_read() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("section-00000000000000000001");
     fs::write(&path, &file).unwrap();
-    assert_eq!(check_section(&path), Ok(2));
+    assert_eq!(check_section(&path).unwrap(), 2);
     let section = Section::open(&path).ok().unwrap();
     let places = section.places(Key(key), 300).ok().unwrap();
     let expected = [(300, 1005), (1, 1000)].map(|(revision, index)| Place { revision, index });

@@ -3,7 +3,7 @@
 use futures::future::join_all;
 use tokio::time::sleep;
 
-use super::{BootstrapError, JoinError, Progress, ROUND_PAUSE, join_through};
+use super::{BootstrapError, JoinError, ROUND_PAUSE, StatusLog, join_through};
 use crate::raft::node::RaftNode;
 use crate::raft::node::describe::expect_node;
 use crate::raft::node::removal::is_missing;
@@ -13,9 +13,9 @@ use crate::raft::node::removal::is_missing;
 /// # Errors
 /// If the cluster refuses.
 pub async fn announce_addresses(node: &RaftNode) -> Result<(), BootstrapError> {
-    node.not_a_copy().await.map_err(BootstrapError::Refused)?;
+    node.not_a_copy().await?;
     let local = node.local();
-    let mut progress = Progress::default();
+    let mut progress = StatusLog::default();
     let mut moved = false;
     loop {
         let members =
@@ -29,27 +29,27 @@ pub async fn announce_addresses(node: &RaftNode) -> Result<(), BootstrapError> {
             }
             return Ok(());
         }
-        let is_repeated = std::mem::replace(&mut moved, true);
         // The original may have started since. The leader checks this too, but there may be none.
-        if is_repeated {
+        if moved {
             let checked = node.refuse_copy(members.clone(), local.node_id, &local.member.peer_address).await;
             checked.map_err(|error| BootstrapError::Refused(error.to_string()))?;
         }
+        moved = true;
         let mut others = members.clone();
         others.remove(&local.node_id);
-        let answers =
+        let responses =
             join_all(others.iter().map(|(id, member)| node.describe_at_address_of(*id, member))).await;
         // A node that was removed while it was down does not rejoin by itself.
         if effective_index(node)
             .await?
-            .is_some_and(|index| is_missing(local, index, answers.iter().flatten()))
+            .is_some_and(|index| is_missing(local, index, responses.iter().flatten()))
         {
             return Ok(());
         }
         // The leader cannot reach this node at its old address, so this node may not know the leader and asks every member.
         // Another node at a member's address has no say.
-        let others = others.iter().zip(answers).filter_map(|((id, member), answer)| {
-            expect_node(*id, &member.name, answer).is_ok().then_some((*id, &member.peer_address))
+        let others = others.iter().zip(responses).filter_map(|((id, member), response)| {
+            expect_node(*id, &member.name, response).is_ok().then_some((*id, &member.peer_address))
         });
         let others: Vec<_> = others.collect();
         // A leader, or the only node of a restored cluster, has to record the address itself.

@@ -14,31 +14,31 @@ use sandkeeper_control_log::raft_types::{Member, NodeId};
 use sandkeeper_failpoints::{Mark, mark};
 use tokio::time::sleep;
 
-use super::{BootstrapError, Progress, ROUND_PAUSE};
+use super::{BootstrapError, ROUND_PAUSE, StatusLog};
 use crate::raft::node::RaftNode;
 use crate::raft::node::describe::expect_node;
 use crate::raft::node::joining::report_copy;
 use crate::raft::node::lookup::describe_all;
 
 /// The pause between two checks of the other members.
-const PAUSE: Duration = Duration::from_secs(1);
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The peer addresses that running nodes advertise, by node id. Several for one id mean that a data directory was copied.
 type Claims = BTreeMap<NodeId, BTreeSet<String>>;
 
 /// Keeps this node connected to the other members, wherever they move. Returns only if this node is a copy and must stop.
 pub async fn locate_members(node: &RaftNode, join: &[String]) -> BootstrapError {
-    let mut progress = Progress::default();
+    let mut progress = StatusLog::default();
     loop {
         let members = node.members();
         node.peers().retain_moves(&members);
         match locate(node, &members, join).await {
-            Ok(missing) if missing.is_empty() => progress = Progress::default(),
+            Ok(missing) if missing.is_empty() => progress = StatusLog::default(),
             Ok(missing) => progress.log(missing.join("; ")),
             Err(error) => return error,
         }
         // The membership is empty in the first moments after a start.
-        sleep(if members.is_empty() { ROUND_PAUSE } else { PAUSE }).await;
+        sleep(if members.is_empty() { ROUND_PAUSE } else { CHECK_INTERVAL }).await;
     }
 }
 
@@ -66,7 +66,7 @@ async fn locate(
     }
     // The original may have started after this node's own check.
     check_not_a_copy(node, members, &claims)?;
-    let found = join_all(missing.iter().map(|(id, member)| find(node, *id, member, &claims))).await;
+    let found = join_all(missing.iter().map(|(id, member)| reconnect(node, *id, member, &claims))).await;
     let failures = missing.values().zip(found).filter_map(|(member, found)| Some((member, found.err()?)));
     Ok(failures.map(|(member, why)| format!("cannot reach member {member}: {why}")).collect())
 }
@@ -89,7 +89,7 @@ fn check_not_a_copy(
 }
 
 /// Reconnects to a member: at its recorded address if it responds there, or else at the one that it advertises.
-async fn find(node: &RaftNode, id: NodeId, member: &Member, claims: &Claims) -> Result<(), String> {
+async fn reconnect(node: &RaftNode, id: NodeId, member: &Member, claims: &Claims) -> Result<(), String> {
     let recorded = member.peer_address.as_str();
     let Err(why) = expect_node(id, &member.name, node.describe_peer(recorded).await) else {
         node.peers().reconnect(id, recorded, recorded);
@@ -98,7 +98,7 @@ async fn find(node: &RaftNode, id: NodeId, member: &Member, claims: &Claims) -> 
     let claimed: Vec<&str> = claims.get(&id).into_iter().flatten().map(String::as_str).collect();
     let address = match claimed[..] {
         [address] if address != recorded => address,
-        [] | [_] => return Err(why),
+        [] | [_] => return Err(why.to_string()),
         _ => return Err(format!("copies of its data directory run at {}", claimed.join(" and "))),
     };
     expect_node(id, &member.name, node.describe_peer(address).await)

@@ -116,10 +116,10 @@ fn small_messages_round_trip() {
         decode::<WireVoteRequest>(&encode(&WireVoteRequest::from(vote.clone()))).unwrap().received(None),
         vote
     );
-    let answers: [WireAppendResult; 3] =
+    let responses: [WireAppendResult; 3] =
         [Ok(Some(log_id(1, 2))), Err(StreamAppendError::Conflict(log_id(4, 5))), Ok(None)];
-    for answer in answers {
-        assert_eq!(decode::<WireAppendResult>(&encode(&answer)).unwrap(), answer);
+    for response in responses {
+        assert_eq!(decode::<WireAppendResult>(&encode(&response)).unwrap(), response);
     }
 }
 

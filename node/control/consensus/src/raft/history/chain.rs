@@ -40,8 +40,8 @@ impl Chain {
             )));
         }
         self.passed.pass(self.at);
-        if let (Some(revision), EntryPayload::Normal(data)) =
-            (revision_after(entry, self.at.revision)?, &entry.payload)
+        if let Some(revision) = revision_after(entry, self.at.revision)?
+            && let EntryPayload::Normal(data) = &entry.payload
         {
             self.at.revision = revision;
             self.at.digest = chain(self.at.digest, data.bytes());

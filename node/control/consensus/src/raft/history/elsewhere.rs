@@ -9,15 +9,23 @@ use sandkeeper_control_log::raft_types::{Member, NodeId};
 use sandkeeper_control_log::storage::log::LogReader;
 use sandkeeper_proto::internal::ReadHistoryRequest;
 use sandkeeper_statemachine::Revision;
-use tokio::time::timeout;
 
 use crate::history::{AppliedEntry, Elsewhere, HistoryError, fold};
 use crate::raft::codec;
-use crate::raft::peers::{PeerClient, Peers, reason};
+use crate::raft::peers::{PeerClient, Peers, call_within};
 use crate::replica::Replica;
 
 /// The timeout for a peer, which reads about a megabyte from its disk.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// What a peer has of the requested history.
+enum PeerHistory {
+    Entries(Vec<AppliedEntry>),
+    /// Its history begins later.
+    Compacted {
+        oldest: Revision,
+    },
+}
 
 /// The other cluster members, as sources of history.
 pub struct OtherNodes {
@@ -55,37 +63,39 @@ impl OtherNodes {
     }
 
     /// Whether a snapshot skipped history that has not been fetched yet.
-    pub(crate) fn is_cut(&self) -> bool {
+    pub(crate) fn lacks_skipped_history(&self) -> bool {
         self.log.history_start().is_some_and(|start| start.before.is_none())
     }
 
     /// The error for history that no peer returned: compacted, unless this node is still fetching and a silent peer may
     /// have it.
     pub fn nowhere(&self, oldest: Revision, silent: &[String]) -> HistoryError {
-        if silent.is_empty() || !self.is_cut() {
+        if silent.is_empty() || !self.lacks_skipped_history() {
             HistoryError::Compacted { oldest }
         } else {
             HistoryError::NotYet { oldest, why: silent.join("; ") }
         }
     }
 
-    /// Asks one member: its entries, or the oldest revision that it has.
+    /// Reads from one member. The error says why its response is missing or useless.
     async fn ask(
         &self,
         id: NodeId,
         member: &Member,
         from: Revision,
         max_bytes: usize,
-    ) -> Result<Result<Vec<AppliedEntry>, Revision>, String> {
+    ) -> Result<PeerHistory, String> {
         let request = ReadHistoryRequest { from_revision: from, max_bytes: max_bytes as u64 };
-        let answer = timeout(ANSWER_TIMEOUT, self.client(id, member)?.read_history(request)).await;
-        let answer = answer.map_err(|_| "timed out waiting for a response".to_owned())?;
-        let answer = answer.map_err(|status| reason(&status))?.into_inner();
-        let log_entries = codec::decode_entries(answer.entries).map_err(|error| error.to_string())?;
+        let response = call_within(RESPONSE_TIMEOUT, self.client(id, member)?.read_history(request)).await?;
+        let log_entries = codec::decode_entries(response.entries).map_err(|error| error.to_string())?;
         if log_entries.is_empty() {
             // A lagging peer returns no events, although it has not compacted them.
-            let is_older = answer.oldest_revision > from;
-            return if is_older { Ok(Err(answer.oldest_revision)) } else { Err("it is behind".to_owned()) };
+            let is_older = response.oldest_revision > from;
+            return if is_older {
+                Ok(PeerHistory::Compacted { oldest: response.oldest_revision })
+            } else {
+                Err("it is behind".to_owned())
+            };
         }
         let mut entries: Vec<AppliedEntry> = Vec::with_capacity(log_entries.len());
         for log_entry in &log_entries {
@@ -100,7 +110,7 @@ impl OtherNodes {
             entries.push(applied);
             tokio::task::yield_now().await;
         }
-        Ok(Ok(entries))
+        Ok(PeerHistory::Entries(entries))
     }
 }
 
@@ -115,11 +125,11 @@ impl Elsewhere for OtherNodes {
             let mut silent = Vec::new();
             for (id, member) in self.all() {
                 match self.ask(id, &member, from, max_bytes).await {
-                    Ok(Ok(entries)) => {
+                    Ok(PeerHistory::Entries(entries)) => {
                         self.note(id);
                         return Ok(entries);
                     }
-                    Ok(Err(theirs)) => oldest = oldest.min(theirs),
+                    Ok(PeerHistory::Compacted { oldest: theirs }) => oldest = oldest.min(theirs),
                     Err(why) => silent.push(format!("{}: {why}", member.name)),
                 }
             }

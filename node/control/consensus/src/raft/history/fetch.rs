@@ -11,7 +11,7 @@ use sandkeeper_control_log::storage::log::{FetchedLog, LogStore};
 use sandkeeper_control_log::storage::space::DiskSpace;
 use sandkeeper_proto::internal::{HistoryEntriesRequest, HistoryStartRequest, HistoryStartResponse};
 use sandkeeper_statemachine::{DIGEST_FORM, Digest};
-use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tokio::time::{Instant, sleep, sleep_until};
 
 use super::chain::Chain;
 use super::elsewhere::OtherNodes;
@@ -19,10 +19,10 @@ use super::progress::Progress;
 use crate::history::checkpoints::{Checkpoint, Checkpoints};
 use crate::history::fold::SourceError;
 use crate::raft::codec;
-use crate::raft::peers::reason;
+use crate::raft::peers::call_within;
 
 /// The timeout for a peer's response.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The rate limit: a few percent of disk and network bandwidth, so that Raft is not affected. A million small entries
 /// take half a minute.
 const BYTES_PER_SECOND: u64 = 16 << 20;
@@ -35,8 +35,8 @@ const LOG_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Why nothing was fetched.
 #[derive(Debug)]
-pub(super) enum Failure {
-    /// No peer has more than this node, of those that answered.
+pub(super) enum FetchError {
+    /// No peer has more than this node, of those that responded.
     NobodyHasMore {
         /// Every peer responded.
         certain: bool,
@@ -49,14 +49,14 @@ pub(super) enum Failure {
     Fault(StorageError),
 }
 
-impl From<StorageError> for Failure {
+impl From<StorageError> for FetchError {
     fn from(fault: StorageError) -> Self {
         Self::Fault(fault)
     }
 }
 
-fn peers(why: impl Into<String>) -> Failure {
-    Failure::Peers { why: why.into(), distrusted: BTreeSet::new() }
+fn peer_error(why: impl Into<String>) -> FetchError {
+    FetchError::Peers { why: why.into(), distrusted: BTreeSet::new() }
 }
 
 /// One attempt.
@@ -77,6 +77,12 @@ pub(super) struct Fetch<'a> {
     pub(super) own: Checkpoint,
 }
 
+/// Fetched entries whose digest chain ends in this node's state.
+pub(super) struct Verified {
+    pub(super) log: FetchedLog,
+    pub(super) checkpoints: Checkpoints,
+}
+
 /// Entries on the disk, and the chain over them.
 struct Collected {
     log: FetchedLog,
@@ -85,10 +91,10 @@ struct Collected {
 
 impl Fetch<'_> {
     /// Fetches and verifies history. The result takes effect only when it is adopted.
-    pub(super) async fn run(&self) -> Result<(FetchedLog, Checkpoints), Failure> {
+    pub(super) async fn run(&self) -> Result<Verified, FetchError> {
         let (sources, certain) = self.sources().await;
         let Some(start) = sources.first().map(|source| source.start) else {
-            return Err(Failure::NobodyHasMore { certain });
+            return Err(FetchError::NobodyHasMore { certain });
         };
         tracing::info!(
             from = start.index,
@@ -101,9 +107,9 @@ impl Fetch<'_> {
         used.extend(sources.first().map(|source| source.id));
         let mut collected = self.collect(&sources, start, &mut used).await?;
         let own_entries = self.follow_own(&mut collected.chain).await;
-        own_entries.map_err(|error| peers(format!("cannot replay the local log: {error}")))?;
+        own_entries.map_err(|error| peer_error(format!("cannot replay the local log: {error}")))?;
         match collected.chain.leads_to(self.own) {
-            Ok(positions) => Ok((collected.log, positions)),
+            Ok(checkpoints) => Ok(Verified { log: collected.log, checkpoints }),
             Err(other) => {
                 discard(collected.log).await;
                 let why = format!(
@@ -111,7 +117,7 @@ impl Fetch<'_> {
                      {} with digest {} at that point; discarded all fetched history",
                     start.index, other.revision, other.digest, self.own.revision, self.own.digest
                 );
-                Err(Failure::Peers { why, distrusted: used })
+                Err(FetchError::Peers { why, distrusted: used })
             }
         }
     }
@@ -119,7 +125,7 @@ impl Fetch<'_> {
     /// The peers that have more history, each with its start position, and whether all peers responded.
     async fn sources(&self) -> (Vec<Source>, bool) {
         let asked = self.others.all().into_iter().filter(|(id, _)| !self.distrusted.contains(id));
-        let answers = asked.map(|(id, member)| async move {
+        let responses = asked.map(|(id, member)| async move {
             match self.start_of(id, &member).await {
                 Ok(start) => Some(Source { id, member, start }),
                 Err(why) => {
@@ -128,12 +134,12 @@ impl Fetch<'_> {
                 }
             }
         });
-        let answers = join_all(answers).await;
-        let all_answered = self.distrusted.is_empty() && answers.iter().all(Option::is_some);
-        let mut sources: Vec<Source> = answers.into_iter().flatten().collect();
+        let responses = join_all(responses).await;
+        let all_responded = self.distrusted.is_empty() && responses.iter().all(Option::is_some);
+        let mut sources: Vec<Source> = responses.into_iter().flatten().collect();
         sources.retain(|source| source.start.index < self.end);
         sources.sort_by_key(|source| source.start.index);
-        (sources, all_answered)
+        (sources, all_responded)
     }
 
     async fn start_of(&self, id: NodeId, member: &Member) -> Result<Checkpoint, String> {
@@ -143,11 +149,7 @@ impl Fetch<'_> {
             max_bytes: self.max_bytes,
             before_index: self.end,
         };
-        let answer = timeout(ANSWER_TIMEOUT, client.history_start(request)).await;
-        let answer = answer
-            .map_err(|_| "timed out waiting for a response".to_owned())?
-            .map_err(|status| reason(&status))?;
-        position(&answer.into_inner())
+        position(&call_within(RESPONSE_TIMEOUT, client.history_start(request)).await?)
     }
 
     /// Fetches the remaining entries from one peer after another.
@@ -156,9 +158,9 @@ impl Fetch<'_> {
         sources: &[Source],
         start: Checkpoint,
         used: &mut BTreeSet<NodeId>,
-    ) -> Result<Collected, Failure> {
+    ) -> Result<Collected, FetchError> {
         let log = self.log.clone();
-        let begun = blocking(move || log.begin_fetch(start.to_start())).await?;
+        let begun = on_disk(move || log.begin_fetch(start.to_start())).await?;
         let mut collected = Collected { log: begun, chain: Chain::new(start) };
         let mut pace = Pace::new();
         let mut turn = 0;
@@ -167,20 +169,21 @@ impl Fetch<'_> {
         while collected.log.end() < self.end {
             let next = collected.log.end();
             self.progress.set_missing(self.end - next);
+            // History is optional, so it never takes the space that the log and snapshots need.
             if self.space.to_spare() == 0 {
                 discard(collected.log).await;
-                return Err(Failure::DiskFull);
+                return Err(FetchError::DiskFull);
             }
             let source = &sources[turn % sources.len()];
             let entries = match self.entries(source, next).await {
                 Ok(entries) => entries,
                 Err(why) => {
                     tracing::info!(peer = source.member.name, next, %why, "cannot fetch history from this peer");
-                    turn = turn + 1;
-                    failures = failures + 1;
+                    turn += 1;
+                    failures += 1;
                     if failures as usize >= ROUNDS as usize * sources.len() {
                         discard(collected.log).await;
-                        return Err(peers(format!("{}: {why}", source.member.name)));
+                        return Err(peer_error(format!("{}: {why}", source.member.name)));
                     }
                     if turn.is_multiple_of(sources.len()) {
                         sleep(ROUND_PAUSE).await;
@@ -189,6 +192,7 @@ impl Fetch<'_> {
                 }
             };
             failures = 0;
+            // If verification fails, any peer that has contributed may be at fault.
             used.insert(source.id);
             pace.wait(&entries).await;
             let count = entries.len() as u64;
@@ -208,12 +212,8 @@ impl Fetch<'_> {
     async fn entries(&self, source: &Source, next: u64) -> Result<Vec<LogEntry>, String> {
         let request = HistoryEntriesRequest { from_index: next, before_index: self.end };
         let mut client = self.others.client(source.id, &source.member)?;
-        let answer = timeout(ANSWER_TIMEOUT, client.history_entries(request)).await;
-        let answer = answer
-            .map_err(|_| "timed out waiting for a response".to_owned())?
-            .map_err(|status| reason(&status))?;
-        let entries =
-            codec::decode_entries(answer.into_inner().entries).map_err(|error| error.to_string())?;
+        let response = call_within(RESPONSE_TIMEOUT, client.history_entries(request)).await?;
+        let entries = codec::decode_entries(response.entries).map_err(|error| error.to_string())?;
         let consecutive = (next..).zip(&entries).all(|(index, entry)| entry.log_id.index() == index);
         let within = entries.last().is_some_and(|entry| entry.log_id.index() < self.end);
         if consecutive && within {
@@ -247,34 +247,34 @@ struct Source {
     start: Checkpoint,
 }
 
-fn position(answer: &HistoryStartResponse) -> Result<Checkpoint, String> {
-    if answer.form != DIGEST_FORM {
+fn position(response: &HistoryStartResponse) -> Result<Checkpoint, String> {
+    if response.form != DIGEST_FORM {
         return Err(format!(
             "its digests have format {}, but this node's have format {DIGEST_FORM}",
-            answer.form
+            response.form
         ));
     }
-    let digest = answer.history_digest[..].try_into().map(Digest);
+    let digest = response.history_digest[..].try_into().map(Digest);
     let digest = digest.map_err(|_| "it sent no digest".to_owned())?;
-    Ok(Checkpoint { index: answer.index, revision: answer.revision, digest })
+    Ok(Checkpoint { index: response.index, revision: response.revision, digest })
 }
 
 impl Collected {
-    async fn append(mut self, entries: Vec<LogEntry>) -> Result<Self, Failure> {
+    async fn append(mut self, entries: Vec<LogEntry>) -> Result<Self, FetchError> {
         let appended = try_blocking(move || {
             for entry in &entries {
                 if let Err(error) = self.chain.take(entry) {
-                    return Err(peers(error.to_string()));
+                    return Err(peer_error(error.to_string()));
                 }
             }
             self.log.append(&entries)?;
             Ok(self)
         });
-        appended.await.unwrap_or_else(|stopped| Err(peers(stopped.to_string())))
+        appended.await.unwrap_or_else(|stopped| Err(peer_error(stopped.to_string())))
     }
 
-    async fn finish(mut self) -> Result<Self, Failure> {
-        blocking(move || {
+    async fn finish(mut self) -> Result<Self, FetchError> {
+        on_disk(move || {
             self.log.finish()?;
             Ok(self)
         })
@@ -282,12 +282,13 @@ impl Collected {
     }
 }
 
-async fn blocking<T: Send + 'static>(
+/// Runs disk work on a blocking thread. A thread that was stopped fails only this attempt, and not the node.
+async fn on_disk<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, StorageError> + Send + 'static,
-) -> Result<T, Failure> {
+) -> Result<T, FetchError> {
     match try_blocking(work).await {
         Ok(result) => Ok(result?),
-        Err(stopped) => Err(peers(stopped.to_string())),
+        Err(stopped) => Err(peer_error(stopped.to_string())),
     }
 }
 
@@ -299,18 +300,19 @@ pub(super) async fn discard(log: FetchedLog) {
 
 /// Limits the rate to [`BYTES_PER_SECOND`].
 struct Pace {
-    free: Instant,
+    /// When the next entries may be stored.
+    next_at: Instant,
 }
 
 impl Pace {
     fn new() -> Self {
-        Self { free: Instant::now() }
+        Self { next_at: Instant::now() }
     }
 
     async fn wait(&mut self, entries: &[LogEntry]) {
         let bytes = codec::entries_bytes(entries) as u64;
-        self.free =
-            self.free.max(Instant::now()) + Duration::from_micros(bytes * 1_000_000 / BYTES_PER_SECOND);
-        sleep_until(self.free).await;
+        self.next_at =
+            self.next_at.max(Instant::now()) + Duration::from_micros(bytes * 1_000_000 / BYTES_PER_SECOND);
+        sleep_until(self.next_at).await;
     }
 }

@@ -19,16 +19,16 @@ use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
 use super::elsewhere::OtherNodes;
-use super::fetch::{Failure, Fetch, discard};
+use super::fetch::{Fetch, FetchError, Verified, discard};
 use super::progress::Progress;
 use crate::history::{History, Recorder};
 use crate::raft::snapshots::SnapshotState;
 use crate::raft::state_machine::StateMachine;
 
 /// The polling interval. Each check is a few comparisons.
-const LOOK: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// The delay before a failed or empty fetch is retried.
-const RETRY: Duration = Duration::from_secs(5);
+const RETRY_DELAY: Duration = Duration::from_secs(5);
 
 /// Trims and fetches history.
 pub(in crate::raft) struct RetentionTask {
@@ -52,7 +52,7 @@ struct Peers {
     /// Every peer reported that it has nothing before this log index.
     nobody_has_before: Option<u64>,
     /// The spare bytes required for another attempt, after the last one ran out of disk space.
-    needs: u64,
+    needed_bytes: u64,
     /// Checkpoints of fetched history may not be in a snapshot yet. Only snapshots preserve them across a restart.
     unsaved: bool,
 }
@@ -79,9 +79,9 @@ impl RetentionTask {
                 // One at a time: each takes a tenth of a second of a CPU.
                 self.log.reader().find_places().await?;
                 if Instant::now() >= next_attempt && self.fetch(&mut peers).await? {
-                    next_attempt = Instant::now() + RETRY;
+                    next_attempt = Instant::now() + RETRY_DELAY;
                 }
-                sleep(LOOK).await;
+                sleep(POLL_INTERVAL).await;
             }
         };
         // The log is closed after this task has ended.
@@ -94,7 +94,7 @@ impl RetentionTask {
     }
 
     /// The first log index that is to be kept.
-    async fn wanted(&self) -> Result<Option<u64>, StorageError> {
+    async fn first_to_keep(&self) -> Result<Option<u64>, StorageError> {
         let Some(snapshot) = self.snapshots.newest().and_then(|newest| newest.meta.last_log_id) else {
             return Ok(None);
         };
@@ -105,7 +105,7 @@ impl RetentionTask {
 
     /// Drops entries beyond the retention, up to a checkpoint, so that all later revisions can still be found.
     async fn trim(&self) -> Result<(), StorageError> {
-        let Some(wanted) = self.wanted().await? else { return Ok(()) };
+        let Some(wanted) = self.first_to_keep().await? else { return Ok(()) };
         let position = self.history.position_for(wanted).filter(|position| position.index <= wanted);
         let reader = self.log.reader();
         let Some(position) = position.filter(|position| position.index > reader.first_index()) else {
@@ -122,18 +122,18 @@ impl RetentionTask {
     /// Fetches the entries that an installed snapshot skipped. Returns false if there is nothing to fetch.
     async fn fetch(&self, peers: &mut Peers) -> Result<bool, StorageError> {
         let start = self.log.reader().history_start().filter(|start| start.before.is_none());
-        let wanted = if start.is_some() { self.wanted().await? } else { None };
-        let (Some(start), Some(wanted)) = (start, wanted) else {
+        let wanted = if start.is_some() { self.first_to_keep().await? } else { None };
+        let Some((start, wanted)) = start.zip(wanted) else {
             self.progress.set_missing(0);
             return Ok(false);
         };
         // Until the snapshot is installed, there is no state to verify against.
-        let Some(own) = self.history.position_behind(start.index) else { return Ok(false) };
+        let Some(own) = self.history.position_at_or_after(start.index) else { return Ok(false) };
         if peers.nobody_has_before != Some(start.index) {
             self.progress.set_missing(start.index.saturating_sub(wanted));
         }
         let to_spare = self.space.to_spare();
-        if wanted >= start.index || to_spare <= peers.needs {
+        if wanted >= start.index || to_spare <= peers.needed_bytes {
             return Ok(false);
         }
         let fetch = Fetch {
@@ -148,7 +148,7 @@ impl RetentionTask {
             own,
         };
         match fetch.run().await {
-            Ok((fetched, positions)) => {
+            Ok(Verified { log: fetched, checkpoints: positions }) => {
                 let from = positions.oldest().map_or(0, |position| position.revision + 1);
                 match self.log.adopt(fetched).await? {
                     None => {
@@ -161,7 +161,7 @@ impl RetentionTask {
                     Some(late) => discard(late).await,
                 }
             }
-            Err(Failure::NobodyHasMore { certain }) => {
+            Err(FetchError::NobodyHasMore { certain }) => {
                 peers.distrusted.clear();
                 if certain {
                     // This is normal after a restore from a backup. Retry later, because there may be new members.
@@ -169,23 +169,23 @@ impl RetentionTask {
                     self.progress.set_missing(0);
                 }
             }
-            Err(Failure::DiskFull) => {
+            Err(FetchError::DiskFull) => {
                 mark(Mark::HistoryPostponed);
                 tracing::warn!(
                     "not enough disk space for the history that peers have; it will be fetched when there is more \
                      space"
                 );
                 // Something else may have filled the disk, so never require more than the retention limit.
-                peers.needs = to_spare.saturating_mul(2).min(self.max_bytes());
+                peers.needed_bytes = to_spare.saturating_mul(2).min(self.max_bytes());
             }
-            Err(Failure::Peers { why, distrusted: unfit }) => {
+            Err(FetchError::Peers { why, distrusted: unfit }) => {
                 if !unfit.is_empty() {
                     self.progress.rejected();
                 }
                 tracing::warn!(%why, "cannot fetch history; trying another peer");
                 peers.distrusted.extend(unfit);
             }
-            Err(Failure::Fault(fault)) => return Err(fault),
+            Err(FetchError::Fault(fault)) => return Err(fault),
         }
         Ok(true)
     }

@@ -15,7 +15,7 @@ use tokio::time::{Instant, sleep_until, timeout};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
 
-use super::{AppendAnswers, PeerLink, Use};
+use super::{AppendResponses, PeerLink, Purpose};
 use crate::raft::codec;
 use crate::raft::messages::WireAppendResult;
 
@@ -25,37 +25,37 @@ const OPEN_TIMEOUT: Duration = Duration::from_secs(2);
 /// would only add load to a follower with slow fsyncs.
 const STALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// Messages between Raft and the connection. Raft bounds what is in flight by itself.
-const QUEUE: usize = 4;
+const QUEUED_MESSAGES: usize = 4;
 
 type Requests = mpsc::Sender<RaftMessage>;
-type Answer = AppendResult<TypeConfig>;
+type AppendResponse = AppendResult<TypeConfig>;
 
 /// Opens a stream. `first` is sent without waiting for the peer to accept the stream, which saves a round trip.
 async fn open(
     link: &PeerLink,
     first: Option<RaftMessage>,
 ) -> Result<(Requests, Streaming<RaftMessage>), RPCError<TypeConfig>> {
-    let (requests, queue) = mpsc::channel(QUEUE);
+    let (requests, queue) = mpsc::channel(QUEUED_MESSAGES);
     let mut client = link.client()?;
     let messages = stream::iter(first).chain(ReceiverStream::new(queue));
     let opened = timeout(OPEN_TIMEOUT, client.append(messages)).await;
-    let answers = opened
+    let responses = opened
         .map_err(|_| link.timed_out(RPCTypes::AppendEntries, OPEN_TIMEOUT))?
         .map_err(|status| link.failed(&status))?;
-    Ok((requests, answers.into_inner()))
+    Ok((requests, responses.into_inner()))
 }
 
-async fn next_answer(
+async fn next_response(
     link: &PeerLink,
-    answers: &mut Streaming<RaftMessage>,
-) -> Option<Result<Answer, RPCError<TypeConfig>>> {
-    match answers.message().await {
+    responses: &mut Streaming<RaftMessage>,
+) -> Option<Result<AppendResponse, RPCError<TypeConfig>>> {
+    match responses.message().await {
         Ok(Some(message)) => {
-            let answer = codec::decode::<WireAppendResult>(&message.payload);
-            let answer = answer
-                .map(|answer| answer.map_err(AppendError::from))
+            let response = codec::decode::<WireAppendResult>(&message.payload);
+            let response = response
+                .map(|response| response.map_err(AppendError::from))
                 .map_err(|error| link.unreadable(&error));
-            Some(answer.inspect(|answer| report_lost_entries(link, answer)))
+            Some(response.inspect(|response| report_lost_entries(link, response)))
         }
         Ok(None) => None,
         Err(status) => Some(Err(link.failed(&status))),
@@ -63,12 +63,13 @@ async fn next_answer(
 }
 
 /// Logs an error if the peer lacks an entry that it has acknowledged.
-fn report_lost_entries(link: &PeerLink, answer: &Answer) {
-    match answer {
+fn report_lost_entries(link: &PeerLink, response: &AppendResponse) {
+    match response {
         Ok(Some(matched)) => link.acknowledged.store(matched.index + 1, Ordering::Relaxed),
         // A heartbeat only names an acknowledged entry, which may have been acknowledged over the other link.
         Err(AppendError::Conflict { log_id: lacked, .. })
-            if link.use_of == Use::Heartbeats || lacked.index < link.acknowledged.load(Ordering::Relaxed) =>
+            if link.purpose == Purpose::Heartbeats
+                || lacked.index < link.acknowledged.load(Ordering::Relaxed) =>
         {
             link.acknowledged.store(0, Ordering::Relaxed);
             tracing::error!(
@@ -85,7 +86,13 @@ fn report_lost_entries(link: &PeerLink, answer: &Answer) {
 /// A stream over which appends go one at a time.
 pub(super) struct Exchange {
     requests: Requests,
-    answers: Streaming<RaftMessage>,
+    responses: Streaming<RaftMessage>,
+}
+
+/// The response to one append, and the stream for the next.
+pub(super) struct Exchanged {
+    pub(super) exchange: Exchange,
+    pub(super) response: AppendResponse,
 }
 
 impl Exchange {
@@ -96,40 +103,40 @@ impl Exchange {
         kept: Option<Self>,
         link: &PeerLink,
         request: &AppendEntriesRequest<TypeConfig>,
-    ) -> Result<(Self, Answer), RPCError<TypeConfig>> {
+    ) -> Result<Exchanged, RPCError<TypeConfig>> {
         let ended = || Unreachable::from_string(format!("peer {} closed the stream", link.address()));
         let message = RaftMessage { payload: codec::encode_append(request) };
         let mut exchange = if let Some(exchange) = kept {
             exchange.requests.send(message).await.map_err(|_| ended())?;
             exchange
         } else {
-            let (requests, answers) = open(link, Some(message)).await?;
-            Self { requests, answers }
+            let (requests, responses) = open(link, Some(message)).await?;
+            Self { requests, responses }
         };
-        let answer = next_answer(link, &mut exchange.answers).await.ok_or_else(ended)??;
-        Ok((exchange, answer))
+        let response = next_response(link, &mut exchange.responses).await.ok_or_else(ended)??;
+        Ok(Exchanged { exchange, response })
     }
 }
 
-/// Sends what `input` yields without waiting for answers, and yields the answers in order.
+/// Sends what `input` yields without waiting for responses, and yields the responses in order.
 pub(super) async fn pipeline<S>(
     link: &mut PeerLink,
     mut input: S,
-) -> Result<AppendAnswers<'_>, RPCError<TypeConfig>>
+) -> Result<AppendResponses<'_>, RPCError<TypeConfig>>
 where
     S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + Unpin + 'static,
 {
     let Some(first) = input.next().await else { return Ok(Box::pin(stream::empty())) };
     let mut waiting = messages(first);
     // A new leader opens one stream for each step of its search for the end of a follower's log.
-    let (requests, answers) = open(link, waiting.pop_front()).await?;
+    let (requests, responses) = open(link, waiting.pop_front()).await?;
     let pipeline = Pipeline {
         link: &*link,
         input: Some(input),
         requests: Some(requests),
         waiting,
-        answers,
-        unanswered: 1,
+        responses,
+        outstanding: 1,
         stalled_at: Instant::now() + STALL_TIMEOUT,
     };
     Ok(Box::pin(stream::unfold(Some(pipeline), |state| async move {
@@ -150,9 +157,9 @@ struct Pipeline<'s, S> {
     requests: Option<Requests>,
     /// Encoded, not yet handed to the connection.
     waiting: VecDeque<RaftMessage>,
-    answers: Streaming<RaftMessage>,
+    responses: Streaming<RaftMessage>,
     /// The number of sent messages without a response.
-    unanswered: usize,
+    outstanding: usize,
     /// The deadline for the next outstanding response.
     stalled_at: Instant,
 }
@@ -165,32 +172,32 @@ where
         self.input.is_some() && self.waiting.is_empty()
     }
 
-    async fn next(&mut self) -> Option<Result<Answer, RPCError<TypeConfig>>> {
+    async fn next(&mut self) -> Option<Result<AppendResponse, RPCError<TypeConfig>>> {
         loop {
             if self.input.is_none() && self.waiting.is_empty() {
                 self.requests = None;
                 // openraft polls a stopped stream to its end, which must not depend on a silent peer.
-                if self.unanswered == 0 {
+                if self.outstanding == 0 {
                     return None;
                 }
             }
             tokio::select! {
                 biased;
-                answer = next_answer(self.link, &mut self.answers) => {
+                response = next_response(self.link, &mut self.responses) => {
                     self.stalled_at = Instant::now() + STALL_TIMEOUT;
-                    self.unanswered = self.unanswered.saturating_sub(1);
-                    return answer;
+                    self.outstanding = self.outstanding.saturating_sub(1);
+                    return response;
                 }
-                () = sleep_until(self.stalled_at), if self.unanswered > 0 => {
+                () = sleep_until(self.stalled_at), if self.outstanding > 0 => {
                     return Some(Err(self.link.timed_out(RPCTypes::AppendEntries, STALL_TIMEOUT)));
                 }
                 // This fails if the peer closed its half. The response stream then reports why.
                 Some(Ok(permit)) = reserve(self.requests.as_ref()), if !self.waiting.is_empty() => {
                     if let Some(message) = self.waiting.pop_front() {
-                        if self.unanswered == 0 {
+                        if self.outstanding == 0 {
                             self.stalled_at = Instant::now() + STALL_TIMEOUT;
                         }
-                        self.unanswered += 1;
+                        self.outstanding += 1;
                         permit.send(message);
                     }
                 }

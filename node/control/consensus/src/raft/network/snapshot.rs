@@ -23,7 +23,7 @@ use crate::raft::transfer::{Announcement, TransferHead};
 /// Bytes in one message.
 const CHUNK_BYTES: usize = 1024 * 1024;
 /// Messages that wait for the connection.
-const QUEUE: usize = 2;
+const QUEUED_CHUNKS: usize = 2;
 /// The transfer fails if the receiver accepts no message for this long. It writes each one to disk first.
 const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long the receiver may take to verify and load the snapshot: several times what a slow disk needs for a million
@@ -52,14 +52,14 @@ pub(super) async fn send(
         .offset;
     tracing::info!(peer = link.address(), bytes = file.length(), offset, "sending a snapshot");
 
-    let (chunks, queue) = mpsc::channel(QUEUE);
+    let (chunks, queue) = mpsc::channel(QUEUED_CHUNKS);
     let head = codec::encode(&TransferHead { vote, announcement });
     let install = client.install_snapshot(ReceiverStream::new(queue));
     let feed = feed(link, &file, head, offset, chunks);
     tokio::pin!(install, feed);
-    let answer = tokio::select! {
+    let response = tokio::select! {
         // A response before the end of the upload is always a rejection.
-        answer = &mut install => answer,
+        response = &mut install => response,
         fed = &mut feed => {
             fed?;
             timeout(INSTALL_TIMEOUT, install)
@@ -67,7 +67,7 @@ pub(super) async fn send(
                 .map_err(|_| link.timed_out(RPCTypes::InstallSnapshot, INSTALL_TIMEOUT))?
         }
     };
-    let payload = answer.map_err(|status| link.failed(&status))?.into_inner().payload;
+    let payload = response.map_err(|status| link.failed(&status))?.into_inner().payload;
     codec::decode(&payload).map_err(|error| link.unreadable(&error).into())
 }
 

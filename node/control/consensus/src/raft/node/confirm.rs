@@ -11,20 +11,20 @@ impl RaftNode {
     /// # Errors
     /// If it does not lead in that term, or reaches no quorum.
     pub async fn confirm_leadership(&self, term: u64) -> Result<(), ReadError> {
-        stands_in(self.inner.reads.as_leader().await?, term)
+        require_term(self.inner.reads.as_leader().await?, term)
     }
 
-    /// The same for agent heartbeats. All calls within 100 ms share one round.
+    /// Like [`Self::confirm_leadership`], for agent heartbeats. All calls within 100 ms share one round.
     ///
     /// # Errors
     /// As [`Self::confirm_leadership`].
     pub async fn confirm_heartbeats(&self, term: u64) -> Result<(), ReadError> {
-        stands_in(self.inner.reads.as_leader_with_others().await?, term)
+        require_term(self.inner.reads.as_leader_batched().await?, term)
     }
 }
 
 /// A leader's read index is always in its own term, which has at least its initial blank entry.
-fn stands_in(read_index: LogId, term: u64) -> Result<(), ReadError> {
+fn require_term(read_index: LogId, term: u64) -> Result<(), ReadError> {
     if read_index.committed_leader_id().term == term {
         return Ok(());
     }

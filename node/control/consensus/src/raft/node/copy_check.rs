@@ -19,13 +19,18 @@ use super::lookup::describe_all;
 /// How long a peer's message waits for the check. That covers a node that has not moved.
 const MESSAGE_WAIT: Duration = Duration::from_secs(1);
 
-/// The result of the check, once there is one. The error is the message for a copy.
-pub(super) type Verdict = watch::Sender<Option<Result<(), String>>>;
+/// This node runs from a copy. Holds the message for its operator.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub(in crate::raft) struct CopyError(String);
+
+/// The result of the check, once there is one.
+pub(super) type Verdict = watch::Sender<Option<Result<(), CopyError>>>;
 
 /// Checks once, and publishes the result.
 pub(super) async fn run(node: RaftNode, join: Vec<String>) {
     let verdict = match node.effective_members().await {
-        Ok(members) => check(&node, members, &join).await,
+        Ok(members) => check(&node, members, &join).await.map_err(CopyError),
         // Raft has stopped, so it takes part in nothing. Another task reports why.
         Err(_) => Ok(()),
     };
@@ -55,7 +60,7 @@ async fn check(node: &RaftNode, members: BTreeMap<NodeId, Member>, join: &[Strin
 
 impl RaftNode {
     /// Waits for the check, which takes a bounded time. Fails with the reason if this node is a copy.
-    pub(in crate::raft) async fn not_a_copy(&self) -> Result<(), String> {
+    pub(in crate::raft) async fn not_a_copy(&self) -> Result<(), CopyError> {
         let mut verdicts = self.inner.copy_check.subscribe();
         // The sender lives in `self`, so the wait cannot fail.
         let verdict = verdicts.wait_for(Option::is_some).await;
@@ -64,10 +69,12 @@ impl RaftNode {
 
     /// Fails unless this node may pass a peer's message to Raft.
     pub(in crate::raft) async fn admit_raft_message(&self) -> Result<(), Status> {
-        let verdict = timeout(MESSAGE_WAIT, self.not_a_copy()).await;
-        let pending =
-            |_| Err("this node has a new address, and is checking that it is not a copy".to_owned());
-        verdict.unwrap_or_else(pending).map_err(Status::unavailable)
+        match timeout(MESSAGE_WAIT, self.not_a_copy()).await {
+            Ok(verdict) => verdict.map_err(|copy| Status::unavailable(copy.to_string())),
+            Err(_) => {
+                Err(Status::unavailable("this node has a new address, and is checking that it is not a copy"))
+            }
+        }
     }
 
     /// The newest membership in the log. Unlike the metrics, it is not empty in the first moments after a start.

@@ -37,8 +37,10 @@ struct Followed {
     vote: Vote,
     leader: NodeId,
     address: String,
-    /// This node's position among the voters other than the leader, and their number.
-    turn: (usize, usize),
+    /// This node's position among the voters other than the leader.
+    position: usize,
+    /// The number of those voters.
+    candidates: usize,
 }
 
 /// Called when an append stream ends. If the leader no longer leads, takes part in replacing it. A dying process does
@@ -51,9 +53,9 @@ pub(super) async fn replace(node: &RaftNode, election: Duration) -> Result<(), F
     let Some(first) = Followed::by(node) else { return Ok(()) };
     let raft = &node.inner.raft;
     let began = Instant::now();
-    let mut known = None;
-    let mut given = first.vote;
-    let mut lasts = TURN;
+    let mut logged_gone = None;
+    let mut seen_vote = first.vote;
+    let mut turn_length = TURN;
     let awaits_transfer = || node.inner.transfer_target.awaited_until(first.vote).is_some();
     for turn in 0.. {
         // A new leader counts only once a majority has responded to it. Until then it may still vote for another.
@@ -65,17 +67,17 @@ pub(super) async fn replace(node: &RaftNode, election: Duration) -> Result<(), F
             sleep(TURN).await;
             continue;
         }
-        let mut pause = lasts;
+        let mut pause = turn_length;
         let vote = || raft.server_metrics().borrow_watched().vote;
-        if vote() != given {
+        if vote() != seen_vote {
             // Give the current candidate time. If it fails, votes take longer than a turn here, so back off randomly to
             // avoid another collision.
-            given = vote();
-            lasts = 2 * lasts;
-            pause = lasts * rand::rng().random_range(1..=first.turn.1 as u32);
-        } else if leads_no_more(node, turn, &mut known).await?
-            && is_my_turn(turn, first.turn)
-            && vote() == given
+            seen_vote = vote();
+            turn_length *= 2;
+            pause = turn_length * rand::rng().random_range(1..=first.candidates as u32);
+        } else if leads_no_more(node, turn, &mut logged_gone).await?
+            && is_my_turn(turn, first.position, first.candidates)
+            && vote() == seen_vote
             && !awaits_transfer()
         {
             // The probe took time. Do not campaign against a node that got our vote or was announced meanwhile.
@@ -86,19 +88,20 @@ pub(super) async fn replace(node: &RaftNode, election: Duration) -> Result<(), F
     Ok(())
 }
 
-/// Whether the followed leader no longer leads. If so, frees this node to elect another. `known` is the last leader
+/// Whether the followed leader no longer leads. If so, frees this node to elect another. `logged_gone` is the last leader
 /// that was logged as gone.
 async fn leads_no_more(
     node: &RaftNode,
     turn: usize,
-    known: &mut Option<Vote>,
+    logged_gone: &mut Option<Vote>,
 ) -> Result<bool, Fatal<TypeConfig>> {
     let Some(followed) = Followed::by(node) else {
         // There is no leader, or it is this node and no majority has responded yet.
         return Ok(!node.inner.raft.server_metrics().borrow_watched().vote.committed);
     };
     let Some(why) = followed.leads_no_more(node, turn).await else { return Ok(false) };
-    if known.replace(followed.vote) != Some(followed.vote) {
+    if *logged_gone != Some(followed.vote) {
+        *logged_gone = Some(followed.vote);
         info!(leader = followed.leader, address = followed.address, "the leader {why}");
     }
     // This transfer only releases this node from its promise not to elect another leader. If the vote has changed
@@ -110,11 +113,11 @@ async fn leads_no_more(
 
 /// This node's position among the voters that could replace its leader. `None` if it follows no leader as a voter.
 pub(super) fn position(node: &RaftNode) -> Option<usize> {
-    Followed::by(node).map(|followed| followed.turn.0)
+    Followed::by(node).map(|followed| followed.position)
 }
 
-fn is_my_turn(turn: usize, (place, of): (usize, usize)) -> bool {
-    turn % of == place
+fn is_my_turn(turn: usize, position: usize, candidates: usize) -> bool {
+    turn % candidates == position
 }
 
 impl Followed {
@@ -131,9 +134,9 @@ impl Followed {
         let membership = &metrics.membership_config;
         let others: Vec<NodeId> =
             membership.membership().voter_ids().filter(|voter| *voter != leader).collect();
-        let place = others.iter().position(|voter| *voter == me)?;
+        let position = others.iter().position(|voter| *voter == me)?;
         let address = node.peers().current_address(leader, &membership.get_node(&leader)?.peer_address);
-        Some(Self { vote, leader, address, turn: (place, others.len()) })
+        Some(Self { vote, leader, address, position, candidates: others.len() })
     }
 
     /// Why it no longer leads. `None` if it may still lead.
@@ -160,9 +163,9 @@ mod tests {
 
     #[test]
     fn voters_take_turns() {
-        let who = |turn| (0..4).find(|place| is_my_turn(turn, (*place, 4)));
+        let who = |turn| (0..4).find(|place| is_my_turn(turn, *place, 4));
         assert_eq!((0..6).map(who).collect::<Vec<_>>(), [0, 1, 2, 3, 0, 1].map(Some));
-        assert!((0..3).all(|turn| is_my_turn(turn, (0, 1))), "one alone always has its turn");
+        assert!((0..3).all(|turn| is_my_turn(turn, 0, 1)), "one alone always has its turn");
     }
 
     #[tokio::test]

@@ -51,7 +51,7 @@ impl Delays {
         Self { election, heartbeat_timeout, members: Mutex::default() }
     }
 
-    pub(super) fn of(&self, member: NodeId) -> Measured {
+    pub(super) fn measured(&self, member: NodeId) -> Measured {
         self.members.lock().get(&member).cloned().unwrap_or_default()
     }
 
@@ -82,7 +82,7 @@ impl RaftNode {
         let voters = Some(self.voters()).filter(|voters| voters.contains(&self.local().node_id))?;
         let delays = &self.inner.delays;
         let members = self.members().into_iter().filter(|(id, _)| voters.contains(id));
-        let measured = members.map(|(id, member)| (member.name, delays.of(id)));
+        let measured = members.map(|(id, member)| (member.name, delays.measured(id)));
         let (name, measured) = measured.max_by_key(|(_, measured)| measured.round_trip())?;
         delays.warning(&name, &measured)
     }

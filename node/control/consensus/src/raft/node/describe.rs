@@ -6,16 +6,15 @@ use openraft::errors::Fatal;
 use sandkeeper_control_log::raft_types::{Member, NodeId, TypeConfig};
 use sandkeeper_proto::internal::{DescribeRequest, DescribeResponse};
 use tokio::sync::oneshot;
-use tokio::time::timeout;
 
 use super::RaftNode;
-use crate::raft::peers::{InvalidAddress, PeerClient, reason};
+use crate::raft::peers::{CallError, InvalidAddress, PeerClient, call_within};
 
 /// The timeout of a `Describe` call.
 pub(in crate::raft) const DESCRIBE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A node's response, or why there is none.
-pub(in crate::raft) type Described = Result<DescribeResponse, String>;
+pub(in crate::raft) type Described = Result<DescribeResponse, CallError>;
 
 impl RaftNode {
     /// Whether this node has a log or a vote. Waits for Raft's core, so that a stuck node does not respond.
@@ -33,13 +32,13 @@ impl RaftNode {
     }
 
     /// Asks the node at `address`. Uses a new connection, so that a name is resolved again.
-    pub(crate) async fn describe_peer(&self, address: &str) -> Described {
+    pub(in crate::raft) async fn describe_peer(&self, address: &str) -> Described {
         describe(self.peers().fresh_client(address)).await
     }
 
     /// Asks a member over the shared connection. Fails if another node responds.
-    pub async fn describe_member(&self, id: NodeId, member: &Member) -> Described {
-        expect_node(id, &member.name, self.describe_at_address_of(id, member).await)
+    pub async fn describe_member(&self, id: NodeId, member: &Member) -> Result<DescribeResponse, String> {
+        Ok(expect_node(id, &member.name, self.describe_at_address_of(id, member).await)?)
     }
 
     /// Asks whichever node has a member's address, over the shared connection.
@@ -52,22 +51,14 @@ impl RaftNode {
 /// Turns the response of another node than the member with this `id` and `name` into an error.
 pub(in crate::raft) fn expect_node(id: NodeId, name: &str, described: Described) -> Described {
     match described {
-        Ok(other) if other.node_id != id && other.name == name => {
-            Err("its address is used by a node with the same name but another ID, probably its replacement"
-                .to_owned())
-        }
-        Ok(other) if other.node_id != id => Err(format!("its address is used by {}", other.name)),
+        Ok(other) if other.node_id != id && other.name == name => Err(CallError::Replaced),
+        Ok(other) if other.node_id != id => Err(CallError::OtherNode { name: other.name }),
         described => described,
     }
 }
 
 async fn describe(client: Result<PeerClient, InvalidAddress>) -> Described {
-    let mut client = client.map_err(|error| error.to_string())?;
-    match timeout(DESCRIBE_TIMEOUT, client.describe(DescribeRequest {})).await {
-        Ok(Ok(response)) => Ok(response.into_inner()),
-        Ok(Err(status)) => Err(reason(&status)),
-        Err(_) => Err("timed out waiting for a response".to_owned()),
-    }
+    call_within(DESCRIBE_TIMEOUT, client?.describe(DescribeRequest {})).await
 }
 
 #[cfg(test)]
@@ -81,7 +72,7 @@ mod tests {
             expect_node(1, "n0", Ok(response))
         };
         assert_eq!(check(1, "n0").unwrap().node_id, 1);
-        assert_eq!(check(2, "n1").unwrap_err(), "its address is used by n1");
-        assert!(check(2, "n0").unwrap_err().contains("its replacement"));
+        assert_eq!(check(2, "n1").unwrap_err().to_string(), "its address is used by n1");
+        assert!(check(2, "n0").unwrap_err().to_string().contains("its replacement"));
     }
 }

@@ -21,9 +21,9 @@ use super::{RaftNode, dead_leader};
 
 /// The election timeout divided by this is the minimum first wait. The wait is random, up to twice that, so campaigns
 /// rarely overlap. A vote takes two fsyncs, typically a few milliseconds.
-const FIRST_WAIT: u32 = 4;
+const FIRST_WAIT_DIVISOR: u32 = 4;
 /// The election timeout divided by this is one follower's turn after a silent leader: time for a pre-vote.
-const TURNS: u32 = 16;
+const TURN_DIVISOR: u32 = 16;
 
 /// What a node has seen of elections.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -47,8 +47,8 @@ impl Seen {
     /// The range of the wait before a campaign, given the election timeout. While this node follows a leader, openraft
     /// tracks that leader's silence and refuses to campaign early.
     fn wait(self, election: Duration) -> Range<Duration> {
-        let doubled = 1 << self.undecided.saturating_sub(1).min(FIRST_WAIT.ilog2());
-        let least = election / FIRST_WAIT * doubled;
+        let doubled = 1 << self.undecided.saturating_sub(1).min(FIRST_WAIT_DIVISOR.ilog2());
+        let least = election / FIRST_WAIT_DIVISOR * doubled;
         least..2 * least
     }
 }
@@ -56,11 +56,11 @@ impl Seen {
 /// The time until the next attempt of the follower at `position`, whose leader has been silent for `silence`. It is the
 /// follower's turn if that is near, and otherwise the random `wait`.
 fn next_attempt(wait: Duration, silence: Duration, position: usize, election: Duration) -> Duration {
-    let turn = election / TURNS;
+    let turn = election / TURN_DIVISOR;
     // The first waits half a turn, because the others may have heard the leader a little later and would reject it.
     let due = election + turn / 2 + turn * position as u32;
     // A turn shortly after the wait replaces it too, or this node could campaign in an earlier node's turn.
-    due.checked_sub(silence).filter(|left| *left < wait + election / FIRST_WAIT).unwrap_or(wait)
+    due.checked_sub(silence).filter(|left| *left < wait + election / FIRST_WAIT_DIVISOR).unwrap_or(wait)
 }
 
 /// Stands for election whenever that is due, until Raft stops.
@@ -69,10 +69,10 @@ pub(super) async fn run(node: RaftNode, election: Duration) {
         return;
     }
     // Another task reports why Raft stopped.
-    let _stopped = stand(&node, election).await;
+    let _stopped = campaign_when_due(&node, election).await;
 }
 
-async fn stand(node: &RaftNode, election: Duration) -> Result<(), Fatal<TypeConfig>> {
+async fn campaign_when_due(node: &RaftNode, election: Duration) -> Result<(), Fatal<TypeConfig>> {
     let raft = &node.inner.raft;
     let mut server = raft.server_metrics();
     let mut seen = Seen::first(server.borrow_and_update().vote);
@@ -95,7 +95,7 @@ async fn stand(node: &RaftNode, election: Duration) -> Result<(), Fatal<TypeConf
                 };
                 if let Some(until) = node.inner.transfer_target.awaited_until(vote) {
                     // After the transfer delay, only add jitter to keep campaigns from overlapping.
-                    at = until + rand::rng().random_range(Duration::ZERO..election / FIRST_WAIT);
+                    at = until + rand::rng().random_range(Duration::ZERO..election / FIRST_WAIT_DIVISOR);
                 } else {
                     // Give time to any candidate that got our vote meanwhile. The metrics show a vote only once it is
                     // stored.

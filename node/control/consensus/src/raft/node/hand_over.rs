@@ -100,7 +100,7 @@ impl RaftNode {
                 // Ask again if this node was re-elected, perhaps right after the target.
                 Some(_) if asked_in != Some(term) => {
                     asked_in = Some(term);
-                    self.inner.transfer_target.name(term);
+                    self.inner.transfer_target.announce(term);
                     let asked = self.inner.raft.trigger().transfer_leader(to).await;
                     asked.map_err(|fatal| fatal.to_string())?;
                 }

@@ -9,10 +9,10 @@ use std::time::Duration;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::{Raft, ServerState};
 use sandkeeper_control_log::raft_types::TypeConfig;
+use sandkeeper_control_settings::Config;
 use tokio::time::sleep;
 
 use crate::raft::state_machine::StateMachine;
-use sandkeeper_control_settings::Config;
 
 /// How long a follower may take to respond. It gets no other heartbeat meanwhile, so this is well below the election timeout.
 pub(super) fn timeout(config: &Config) -> Duration {

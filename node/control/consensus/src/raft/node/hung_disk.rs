@@ -17,9 +17,9 @@ use super::RaftNode;
 /// Longer than any fsync on a working disk (half a second on a bad one), and within client timeouts.
 pub(super) const HUNG_AFTER: Duration = Duration::from_secs(3);
 /// The polling interval. Each check takes one lock.
-const LOOK: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// The timeout of the transfer. If it fails, this node's silence triggers an election.
-const HAND_OVER: Duration = Duration::from_secs(2);
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl RaftNode {
     /// Whether the log's disk hangs. The leader then keeps timing out and resending entries, which would all stay in
@@ -39,7 +39,7 @@ pub(super) async fn watch(node: RaftNode) {
     let mut hangs_since: Option<Instant> = None;
     let mut handed_over_in = None;
     loop {
-        sleep(LOOK).await;
+        sleep(POLL_INTERVAL).await;
         let Some(unfinished) = node.disk_hangs_for() else {
             if let Some(since) = hangs_since.take() {
                 let seconds = since.elapsed().as_secs_f64();
@@ -60,7 +60,7 @@ pub(super) async fn watch(node: RaftNode) {
             handed_over_in = Some(term);
             mark(Mark::LeaderDiskStalled);
             warn!(term, "the leader's disk is stalled; transferring leadership");
-            if let Err(why) = node.hand_over(Instant::now() + HAND_OVER).await {
+            if let Err(why) = node.hand_over(Instant::now() + TRANSFER_TIMEOUT).await {
                 warn!(why, "leadership transfer failed");
             }
         }

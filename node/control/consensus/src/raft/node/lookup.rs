@@ -8,6 +8,7 @@ use tokio::time::timeout;
 
 use super::RaftNode;
 use super::describe::{DESCRIBE_TIMEOUT, Described};
+use crate::raft::peers::CallError;
 
 /// Asks every node at `names` who it is. A DNS name may stand for several. Returns each address with its outcome.
 pub(in crate::raft) async fn describe_all(node: &RaftNode, names: &[String]) -> Vec<(String, Described)> {
@@ -18,8 +19,8 @@ pub(in crate::raft) async fn describe_all(node: &RaftNode, names: &[String]) -> 
     for (name, resolved) in names.iter().zip(resolved) {
         match resolved {
             Ok(Ok(found)) => addresses.extend(found.map(|address| address.to_string())),
-            Ok(Err(error)) => outcomes.push((name.clone(), Err(error.to_string()))),
-            Err(_) => outcomes.push((name.clone(), Err("name resolution timed out".to_owned()))),
+            Ok(Err(error)) => outcomes.push((name.clone(), Err(CallError::Unresolved(error)))),
+            Err(_) => outcomes.push((name.clone(), Err(CallError::ResolutionTimedOut))),
         }
     }
     let responses = join_all(addresses.iter().map(|address| node.describe_peer(address))).await;

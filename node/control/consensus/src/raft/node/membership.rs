@@ -27,10 +27,10 @@ const FLUX_PAUSE: Duration = Duration::from_millis(50);
 /// A change fails after this long without a leader, whatever its deadline.
 const FLUX_TIMEOUT: Duration = Duration::from_secs(30);
 /// Marks a forwarded request, so that two nodes that do not know the leader cannot bounce it back and forth.
-pub(in crate::raft) const PASSED_ON: &str = "sandkeeper-passed-on";
+pub(in crate::raft) const FORWARDED_KEY: &str = "sandkeeper-passed-on";
 
 /// Marks a status that is about the joining node, not the responding one.
-const UNREACHABLE: &str = "sandkeeper-unreachable";
+const UNREACHABLE_KEY: &str = "sandkeeper-unreachable";
 
 /// Why a membership was not changed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -62,7 +62,7 @@ impl From<MembershipError> for Status {
             MembershipError::Unavailable(_) => Self::unavailable(text),
             MembershipError::Unreachable(_) => {
                 let mut status = Self::unavailable(text);
-                status.metadata_mut().insert(UNREACHABLE, MetadataValue::from_static("1"));
+                status.metadata_mut().insert(UNREACHABLE_KEY, MetadataValue::from_static("1"));
                 status
             }
         }
@@ -106,7 +106,7 @@ fn in_flux(text: impl Into<String>) -> AttemptError {
     AttemptError::InFlux(text.into())
 }
 
-fn late() -> MembershipError {
+fn timed_out() -> MembershipError {
     unavailable("the change did not complete in time; try again to resume it")
 }
 
@@ -153,6 +153,7 @@ impl RaftNode {
             lost |= matches!(attempted, Err(AttemptError::Lost(_)));
             match attempted {
                 Ok(()) => return Ok(()),
+                // The attempt whose response was lost has removed the member.
                 Err(AttemptError::Failed(MembershipError::NotFound(_)))
                     if lost && matches!(change, Change::Remove(_)) =>
                 {
@@ -182,7 +183,7 @@ impl RaftNode {
         &self,
         change: &Change,
         deadline: Instant,
-        passed_on: bool,
+        is_forwarded: bool,
     ) -> Attempted {
         if self.leads() {
             let work = async {
@@ -192,12 +193,12 @@ impl RaftNode {
                     Change::Transfer(target) => self.transfer_as_leader(target, deadline).await,
                 }
             };
-            return timeout_at(deadline, work).await.unwrap_or_else(|_| Err(late().into()));
+            return timeout_at(deadline, work).await.unwrap_or_else(|_| Err(timed_out().into()));
         }
-        if passed_on {
+        if is_forwarded {
             return Err(in_flux("the presumed leader is not the leader"));
         }
-        self.pass_on(change.clone(), deadline).await
+        self.forward_change(change.clone(), deadline).await
     }
 
     /// Requests a snapshot, and returns once openraft has accepted the request.
@@ -208,7 +209,8 @@ impl RaftNode {
         if self.replica().view().applied.is_none() {
             return Err(MembershipError::Refused("there is nothing to snapshot yet".to_owned()));
         }
-        self.inner.snapshots.check_disk_space(&self.inner.space).map_err(MembershipError::NoRoom)?;
+        let space = self.inner.snapshots.check_disk_space(&self.inner.space);
+        space.map_err(|error| MembershipError::NoRoom(error.to_string()))?;
         self.inner.raft.trigger().snapshot().await.map_err(|fatal| unavailable(fatal.to_string()))
     }
 
@@ -236,7 +238,7 @@ impl RaftNode {
         self.inner.raft.server_metrics().borrow_watched().state.is_leader()
     }
 
-    async fn pass_on(&self, change: Change, deadline: Instant) -> Attempted {
+    async fn forward_change(&self, change: Change, deadline: Instant) -> Attempted {
         if let Some(why) = self.outside() {
             return Err(unavailable(why).into());
         }
@@ -250,7 +252,7 @@ impl RaftNode {
             .client(&member.peer_address, Some(leader))
             .map_err(|error| unavailable(error.to_string()))?;
         let mut request = Request::new(ChangeMembershipRequest { change: Some(change) });
-        request.metadata_mut().insert(PASSED_ON, 1.into());
+        request.metadata_mut().insert(FORWARDED_KEY, 1.into());
         let left = deadline.saturating_duration_since(Instant::now());
         request.set_timeout(left);
         match timeout(left, client.change_membership(request)).await {
@@ -259,7 +261,7 @@ impl RaftNode {
                 Code::FailedPrecondition => MembershipError::Refused(status.message().to_owned()).into(),
                 Code::NotFound => MembershipError::NotFound(status.message().to_owned()).into(),
                 Code::Aborted => in_flux(status.message()),
-                Code::Unavailable if status.metadata().contains_key(UNREACHABLE) => {
+                Code::Unavailable if status.metadata().contains_key(UNREACHABLE_KEY) => {
                     MembershipError::Unreachable(status.message().to_owned()).into()
                 }
                 _ => {
@@ -272,7 +274,7 @@ impl RaftNode {
                     }
                 }
             }),
-            Err(_) => Err(late().into()),
+            Err(_) => Err(timed_out().into()),
         }
     }
 
@@ -329,6 +331,7 @@ impl RaftNode {
     async fn wait_caught_up(&self, id: NodeId, deadline: Instant) -> Attempted {
         let mut changes = self.inner.raft.metrics();
         loop {
+            // Only a leader has replication metrics.
             let (leads, lag) = {
                 let now = changes.borrow_and_update();
                 let matched = now.replication.as_ref().and_then(|all| *all.get(&id)?);
@@ -410,20 +413,23 @@ impl RaftNode {
         let voters = self.voters();
         let left = self.members().into_iter().filter(|(id, _)| *id != removed && voters.contains(id));
         let asked = left.map(|(id, member)| async move {
-            let is_there = id == me || self.describe_member(id, &member).await.is_ok();
-            (member.name, is_there)
+            let is_reachable = id == me || self.describe_member(id, &member).await.is_ok();
+            (member.name, is_reachable)
         });
-        let answers = join_all(asked).await;
-        let silent: Vec<_> =
-            answers.iter().filter(|(_, is_there)| !is_there).map(|(name, _)| name.as_str()).collect();
-        if 2 * silent.len() < answers.len() {
+        let responses = join_all(asked).await;
+        let silent: Vec<_> = responses
+            .iter()
+            .filter(|(_, is_reachable)| !is_reachable)
+            .map(|(name, _)| name.as_str())
+            .collect();
+        if 2 * silent.len() < responses.len() {
             return Ok(());
         }
         Err(MembershipError::Refused(format!(
             "of the {} voters that would remain, {} cannot be reached, so the cluster would lose its quorum. Bring \
              the unreachable voters back first, or remove them instead (if a majority is permanently lost, see \
              docs/operate/recovery.md)",
-            answers.len(),
+            responses.len(),
             silent.join(" and ")
         )))
     }

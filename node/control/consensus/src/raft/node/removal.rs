@@ -8,12 +8,12 @@ use sandkeeper_proto::internal::DescribeResponse;
 use tokio::time::{Instant, sleep};
 
 use super::RaftNode;
-use super::standing::REMOVED;
+use super::participation::REMOVED;
 use crate::raft::leadership::metrics;
 use crate::raft::local_node::LocalNode;
 
 /// How often peers are asked which membership they have applied. Calls on a removed node stall until it finds out.
-const LOOK: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How long the log of a node that is being added may stand still before the node counts as removed.
 const JOINING_GRACE: Duration = Duration::from_secs(2);
 
@@ -22,7 +22,7 @@ pub(in crate::raft) async fn watch(node: RaftNode) {
     // The last log index when this node was first found missing, and the time.
     let mut suspected: Option<(Option<u64>, Instant)> = None;
     loop {
-        sleep(LOOK).await;
+        sleep(POLL_INTERVAL).await;
         let last = metrics(&node.inner.raft).last_log_index;
         let membership = node.replica().membership();
         let missing = !node.leads() && missing_from_others(&node, &membership).await;
@@ -32,7 +32,8 @@ pub(in crate::raft) async fn watch(node: RaftNode) {
         // A node that is being added may be missing where the change is not applied yet; but then its log grows.
         let was_member = membership.get_node(&node.local().node_id).is_some();
         let removed = missing && (was_member || since.elapsed() >= JOINING_GRACE);
-        if node.set_removed(removed) {
+        let has_changed = node.set_removed(removed);
+        if has_changed {
             if removed {
                 tracing::warn!("{REMOVED}");
             } else {
@@ -47,21 +48,21 @@ async fn missing_from_others(node: &RaftNode, membership: &StoredMembership) -> 
     let local = node.local();
     let ours = membership.log_id().map_or(0, |id| id.index());
     let others = membership.nodes().filter(|(id, _)| **id != local.node_id);
-    let answers = join_all(others.map(|(id, member)| node.describe_at_address_of(*id, member))).await;
-    let answers: Vec<_> = answers.into_iter().flatten().collect();
-    is_missing(local, ours, &answers)
+    let responses = join_all(others.map(|(id, member)| node.describe_at_address_of(*id, member))).await;
+    let responses: Vec<_> = responses.into_iter().flatten().collect();
+    is_missing(local, ours, &responses)
 }
 
 /// Whether this node is missing from the newest membership that any peer reports.
 pub(in crate::raft) fn is_missing<'a>(
     local: &LocalNode,
     our_index: u64,
-    answers: impl IntoIterator<Item = &'a DescribeResponse>,
+    responses: impl IntoIterator<Item = &'a DescribeResponse>,
 ) -> bool {
-    let same = |answer: &&DescribeResponse| {
-        !answer.member_ids.is_empty() && answer.cluster_id == local.cluster_id().unwrap_or_default()
+    let is_of_this_cluster = |peer: &&DescribeResponse| {
+        !peer.member_ids.is_empty() && peer.cluster_id == local.cluster_id().unwrap_or_default()
     };
-    let newest = answers.into_iter().filter(same).max_by_key(|answer| answer.membership_index);
+    let newest = responses.into_iter().filter(is_of_this_cluster).max_by_key(|peer| peer.membership_index);
     newest.is_some_and(|newest| {
         newest.membership_index >= our_index && !newest.member_ids.contains(&local.node_id)
     })
@@ -82,7 +83,7 @@ mod tests {
     #[test]
     fn the_newest_membership_of_this_cluster_decides() {
         let local = LocalNode::new(3, Member::default(), 0, Some("c".to_owned()));
-        let missing = |answers: &[DescribeResponse]| is_missing(&local, 5, answers);
+        let missing = |responses: &[DescribeResponse]| is_missing(&local, 5, responses);
         assert!(!missing(&[]), "nobody answers: nothing is known");
         assert!(missing(&[response(7, &[1, 2])]));
         assert!(missing(&[response(4, &[1, 2, 3]), response(7, &[1, 2])]), "one that lags knows less");

@@ -22,10 +22,10 @@ const TICK: Duration = Duration::from_millis(100);
 
 /// A busy node writes at most this many bytes of snapshots for each byte of log.
 const BUSY_AMPLIFICATION: u64 = 4;
-/// The same while the state grows. A snapshot then shortens a restart little, because it holds most of what the log does.
+/// The amplification while the state grows. A snapshot then shortens a restart little, because it holds most of what the log does.
 const GROWING_AMPLIFICATION: u64 = 1;
 /// The state counts as growing if a snapshot exceeds the previous one by this part.
-const GROWTH: u64 = 16;
+const GROWTH_DIVISOR: u64 = 16;
 /// The amplification of a quiet node.
 const QUIET_AMPLIFICATION: u64 = 16;
 /// A node is quiet if it takes longer than [`QUIET_AFTER`] to apply this many bytes.
@@ -35,8 +35,10 @@ const QUIET_AFTER: Duration = Duration::from_secs(2);
 /// Tracks the write load, to find how far the log may grow.
 struct Policy {
     min_log_bytes: u64,
-    /// When the last [`QUIET_BYTES`] were complete, and the applied bytes at that time.
-    busy_at: (Instant, u64),
+    /// When the last [`QUIET_BYTES`] were complete.
+    busy_at: Instant,
+    /// The applied bytes at that time.
+    bytes_when_busy: u64,
     /// The size of the newest snapshot.
     snapshot_bytes: u64,
     is_growing: bool,
@@ -44,18 +46,25 @@ struct Policy {
 
 impl Policy {
     fn new(min_log_bytes: u64, now: Instant, applied_bytes: u64, snapshot_bytes: u64) -> Self {
-        Self { min_log_bytes, busy_at: (now, applied_bytes), snapshot_bytes, is_growing: false }
+        Self {
+            min_log_bytes,
+            busy_at: now,
+            bytes_when_busy: applied_bytes,
+            snapshot_bytes,
+            is_growing: false,
+        }
     }
 
     fn log_limit(&mut self, now: Instant, applied_bytes: u64, snapshot_bytes: u64) -> u64 {
-        if applied_bytes - self.busy_at.1 >= QUIET_BYTES {
-            self.busy_at = (now, applied_bytes);
+        if applied_bytes - self.bytes_when_busy >= QUIET_BYTES {
+            self.busy_at = now;
+            self.bytes_when_busy = applied_bytes;
         }
         if snapshot_bytes != self.snapshot_bytes {
             let before = std::mem::replace(&mut self.snapshot_bytes, snapshot_bytes);
-            self.is_growing = before > 0 && snapshot_bytes > before + before / GROWTH;
+            self.is_growing = before > 0 && snapshot_bytes > before + before / GROWTH_DIVISOR;
         }
-        let amplification = if now - self.busy_at.0 > QUIET_AFTER {
+        let amplification = if now - self.busy_at > QUIET_AFTER {
             QUIET_AMPLIFICATION
         } else if self.is_growing {
             GROWING_AMPLIFICATION

@@ -43,7 +43,7 @@ pub struct MemberStatus {
     pub round_trip: Option<Duration>,
     /// The last log index that it is known to have; only the leader knows.
     pub matched_index: Option<u64>,
-    /// How long ago it last answered the leader; only the leader knows.
+    /// How long ago it last responded to the leader; only the leader knows.
     pub last_heard: Option<Duration>,
     /// Its condition. `None` until this node has probed it.
     pub health: Option<MemberHealth>,
@@ -80,7 +80,7 @@ pub struct NodeStatus {
     pub oldest_revision: Revision,
     /// The progress of fetching older history.
     pub fetching: Fetching,
-    /// How long ago a majority last answered; only the leader knows.
+    /// How long ago a majority last responded; only the leader knows.
     pub quorum_heard: Option<Duration>,
     /// All members, ordered by id. Removed nodes are excluded.
     pub members: Vec<MemberStatus>,
@@ -104,7 +104,7 @@ impl RaftNode {
         let heard = |id: &NodeId| Some(metrics.heartbeat.as_ref()?.get(id)?.as_ref()?.elapsed());
         let matched = |id: &NodeId| Some(metrics.replication.as_ref()?.get(id)?.as_ref()?.index());
         let members = membership.nodes().map(|(id, member)| {
-            let measured = self.inner.delays.of(*id);
+            let measured = self.inner.delays.measured(*id);
             let stays_learner = if *id == metrics.id { self.local().non_voter } else { measured.non_voter };
             let (health, lag) = if *id == metrics.id {
                 // The others' reports are up to a second old, so a node that is behind them has a real lag.

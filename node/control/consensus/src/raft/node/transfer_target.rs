@@ -26,7 +26,7 @@ impl TransferTarget {
     }
 
     /// Records that the leader of `term` named another node. Repeating it does not extend the delay.
-    pub(in crate::raft) fn name(&self, term: u64) {
+    pub(in crate::raft) fn announce(&self, term: u64) {
         let mut named = self.named.lock();
         if named.is_none_or(|(last, _)| last < term) {
             *named = Some((term, Instant::now() + self.time));
@@ -55,16 +55,16 @@ mod tests {
         let is_awaited = |term| transfer_target.awaited_until(Vote::new_committed(term, 1)).is_some();
         assert!(!is_awaited(3));
         advance(Duration::from_secs(10)).await;
-        transfer_target.name(3);
+        transfer_target.announce(3);
         advance(Duration::from_millis(249)).await;
         assert_eq!([2, 3, 4].map(is_awaited), [true, true, false]);
         let by_who_has_voted_in = |term| transfer_target.awaited_until(Vote::new(term, 2)).is_some();
         assert_eq!([4, 5].map(by_who_has_voted_in), [true, false]);
-        transfer_target.name(3);
-        transfer_target.name(2);
+        transfer_target.announce(3);
+        transfer_target.announce(2);
         advance(Duration::from_millis(1)).await;
         assert_eq!([2, 3].map(is_awaited), [false, false]);
-        transfer_target.name(4);
+        transfer_target.announce(4);
         assert!(is_awaited(4));
     }
 }

@@ -137,7 +137,7 @@ async fn a_new_node_without_bootstrap_settings_is_refused() {
     assert_eq!(enter(&node.node, &[]).await, Err(BootstrapError::NobodyToAsk(3)));
     let nobody = Site::new("c", None);
     assert_eq!(
-        node.node.describe_peer(&nobody.address().to_string()).await.unwrap_err(),
+        node.node.describe_peer(&nobody.address().to_string()).await.unwrap_err().to_string(),
         "connection refused"
     );
 }

@@ -41,7 +41,7 @@ async fn a_copy_neither_votes_nor_takes_appends() {
     ] {
         assert_eq!(refused.unwrap_err().code(), Code::Unavailable);
     }
-    assert!(copy.node.not_a_copy().await.unwrap_err().contains("is already running at"));
+    assert!(copy.node.not_a_copy().await.unwrap_err().to_string().contains("is already running at"));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

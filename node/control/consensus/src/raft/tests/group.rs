@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use openraft::raft::VoteRequest;
 use sandkeeper_control_log::raft_types::{Applied, EntryData, LogId, Vote};
+use sandkeeper_control_settings::Config;
 use sandkeeper_proto::internal::{DescribeRequest, DigestRequest};
 use test_lives::filler::filler;
 use test_wait::eventually;
@@ -16,7 +17,6 @@ use tonic::Code;
 use super::rig::{Running, Site, all_equal, cluster, leader, soon, write};
 use crate::raft::bootstrap::{Entered, enter};
 use crate::raft::node::{ProposeError, Role};
-use sandkeeper_control_settings::Config;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn three_nodes_write_and_read_and_are_equal() {

@@ -99,10 +99,10 @@ fn tamper(
 ) {
     let act = Arc::new(act);
     for (number, node) in nodes.iter().enumerate() {
-        let (act, answers) = (Arc::clone(&act), AtomicU32::new(0));
+        let (act, responses) = (Arc::clone(&act), AtomicU32::new(0));
         let tamper = move |entries: &mut Vec<LogEntry>| {
             entries.truncate(100);
-            act(number, answers.fetch_add(1, Ordering::SeqCst), entries)
+            act(number, responses.fetch_add(1, Ordering::SeqCst), entries)
         };
         *node.node.inner.tamper.lock() = Some(Box::new(tamper));
     }
@@ -145,8 +145,8 @@ async fn a_failed_fetch_resumes_from_another_peer() {
     let noted = Arc::clone(&served);
     // The first peer asked fails permanently after two responses.
     let first = Mutex::new(None);
-    tamper(&nodes, move |number, answers, entries| {
-        if *first.lock().get_or_insert(number) == number && answers >= 2 {
+    tamper(&nodes, move |number, responses, entries| {
+        if *first.lock().get_or_insert(number) == number && responses >= 2 {
             return Err(Status::unavailable("it is gone"));
         }
         noted.lock().push((number, entries[0].log_id.index()));

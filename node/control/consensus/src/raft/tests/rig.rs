@@ -15,6 +15,7 @@ use sandkeeper_control_log::storage::identity::NodeIdentity;
 use sandkeeper_control_log::storage::log::{LogOptions, LogStore};
 use sandkeeper_control_log::storage::snapshot::SnapshotStore;
 use sandkeeper_control_log::storage::space::DiskSpace;
+use sandkeeper_control_settings::Config;
 use sandkeeper_proto::internal::{FindEventsRequest, FindEventsResponse, ForwardRequest, ForwardResponse};
 use sandkeeper_statemachine::{Digest, Revision};
 use tempfile::TempDir;
@@ -32,7 +33,6 @@ use crate::raft::RaftNode;
 use crate::raft::bootstrap::{BootstrapError, Entered, announce_addresses, enter};
 use crate::raft::node::{Disk, ProposeError, StartError};
 use crate::raft::peer_service::{EventFinder, Forwarder, PeerApi};
-use sandkeeper_control_settings::Config;
 
 /// Only a test that fails waits this long.
 const TIMEOUT: Duration = Duration::from_mins(1);

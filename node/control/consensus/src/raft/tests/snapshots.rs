@@ -3,6 +3,7 @@
 use openraft::storage::RaftLogStorage as _;
 use sandkeeper_control_log::raft_types::{LogId, Vote};
 use sandkeeper_control_log::storage::log::{LogOptions, LogStore};
+use sandkeeper_control_settings::Config;
 use sandkeeper_proto::internal::{SnapshotChunk, SnapshotOffsetRequest};
 use test_wait::eventually;
 use tonic::Code;
@@ -11,7 +12,6 @@ use super::rig::{Running, Site, add_learner, all_equal, cluster, leader, write};
 use crate::history::HistoryError;
 use crate::raft::codec;
 use crate::raft::transfer::{Announcement, TransferHead};
-use sandkeeper_control_settings::Config;
 
 /// So few that a node that was down finds its missing entries purged.
 const RETAINED: u64 = 20;
