@@ -63,16 +63,3 @@ pub mod traces;
 pub mod versions;
 pub mod volume_store;
 pub mod waiters;
-pub mod wire {
-    pub use sandkeeper_control_wire::*;
-    pub use sandkeeper_vocabulary::nanos::SECOND as NANOS_PER_SECOND;
-    pub fn allocated(c: &sandkeeper_statemachine::Connection) -> (i32, std::collections::BTreeMap<i32, i32>) {
-        (mode(c.mode).into(), host_ports(c))
-    }
-    pub fn named<T>(
-        field: &'static str,
-        parsed: Result<T, sandkeeper_statemachine::InvalidName>,
-    ) -> Result<T, String> {
-        Ok(in_field(field, parsed)?)
-    }
-}

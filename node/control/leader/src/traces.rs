@@ -15,7 +15,7 @@ const MAX_STARTS: usize = 4_096;
 /// A start that comes later than this has no trace.
 const MAX_WAIT: Duration = Duration::from_mins(10);
 
-/// Like the exporter, this exists once in a process.
+/// It is global because the exporter of traces is.
 static STARTS: LazyLock<Mutex<Starts>> = LazyLock::new(Mutex::default);
 
 #[derive(Default)]

@@ -107,11 +107,11 @@ mod tests {
 
     #[test]
     fn the_oldest_member_limits_the_version_and_a_silent_one_blocks_it() {
-        let others = |answers: &[Result<u32, &str>]| {
-            let name = |(index, answer): (usize, &Result<u32, &str>)| {
-                (format!("n{}", index + 2), answer.map_err(str::to_owned))
+        let others = |responses: &[Result<u32, &str>]| {
+            let name = |(index, response): (usize, &Result<u32, &str>)| {
+                (format!("n{}", index + 2), response.map_err(str::to_owned))
             };
-            answers.iter().enumerate().map(name).collect::<Vec<_>>()
+            responses.iter().enumerate().map(name).collect::<Vec<_>>()
         };
         let held_back = |why: &str| Survey::HeldBack(why.to_owned());
         assert_eq!(judge(2, 4, &others(&[Ok(4), Ok(4)])), Survey::Raise(4));

@@ -12,7 +12,7 @@ use tokio::time::{Instant, timeout_at};
 
 type ById<Id> = HashMap<Id, Vec<Arc<Notify>>>;
 
-/// See the module. Cheap to clone.
+/// The waiting calls, by the id of their subject. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct Waiters<Id = SandboxId> {
     by_id: Arc<Mutex<ById<Id>>>,
@@ -25,30 +25,30 @@ impl<Id> Default for Waiters<Id> {
 }
 
 /// A waiter's registration, which is removed on drop.
-struct Place<'a, Id: Hash + Eq> {
+struct Registration<'a, Id: Hash + Eq> {
     waiters: &'a Waiters<Id>,
     id: &'a Id,
     woken: Arc<Notify>,
 }
 
 impl<Id: Clone + Hash + Eq> Waiters<Id> {
-    /// Calls `look` on the newest view, and again after each change of the subject, until it returns a value.
+    /// Calls `check` on the newest view, and again after each change of the subject, until it returns a value.
     /// Returns `None` at `deadline`.
     pub async fn until<T>(
         &self,
         id: &Id,
         replica: &Replica,
         deadline: Instant,
-        mut look: impl FnMut(&View) -> Option<T>,
+        mut check: impl FnMut(&View) -> Option<T>,
     ) -> Option<(Arc<View>, T)> {
         // Register before checking, so that no later change is missed.
-        let place = self.take_place(id);
+        let registration = self.register(id);
         loop {
-            let found = replica.look(|view| look(view).map(|found| (Arc::clone(view), found)));
+            let found = replica.look(|view| check(view).map(|found| (Arc::clone(view), found)));
             if found.is_some() {
                 return found;
             }
-            timeout_at(deadline, place.woken.notified()).await.ok()?;
+            timeout_at(deadline, registration.woken.notified()).await.ok()?;
         }
     }
 
@@ -68,14 +68,14 @@ impl<Id: Clone + Hash + Eq> Waiters<Id> {
         }
     }
 
-    fn take_place<'a>(&'a self, id: &'a Id) -> Place<'a, Id> {
+    fn register<'a>(&'a self, id: &'a Id) -> Registration<'a, Id> {
         let woken = Arc::new(Notify::new());
         self.by_id.lock().entry(id.clone()).or_default().push(Arc::clone(&woken));
-        Place { waiters: self, id, woken }
+        Registration { waiters: self, id, woken }
     }
 }
 
-impl<Id: Hash + Eq> Drop for Place<'_, Id> {
+impl<Id: Hash + Eq> Drop for Registration<'_, Id> {
     fn drop(&mut self) {
         let mut by_id = self.waiters.by_id.lock();
         let Some(waiting) = by_id.get_mut(self.id) else { return };

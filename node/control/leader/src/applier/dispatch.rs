@@ -18,7 +18,7 @@ use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
 use tracing::debug;
 
-use super::pacing::{LARGE_ENTRY, Pacing};
+use super::pacing::{LARGE_ENTRY, Pacing, Start};
 use super::unfinished::{RecentChanges, Unfinished};
 use crate::sessions::{DirtyVolumes, Sessions};
 use crate::waiters::Waiters;
@@ -27,7 +27,7 @@ use crate::waiters::Waiters;
 const READ_BYTES: usize = 1024 * 1024;
 
 /// Only bounds the wait. Nothing happens when it expires.
-const IDLE: Duration = Duration::from_secs(60);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// How many sessions are woken when this node gains or loses leadership. The others notice it with their next heartbeat, or
 /// when they get work. Waking thousands at once would delay the new leader's first commands.
@@ -50,24 +50,25 @@ pub struct Wakes {
 /// Follows this node's history until stopped. If a snapshot interrupts the history, wakes every task so that it rereads
 /// the state.
 pub async fn run(history: History, replica: Replica, wakes: Wakes, stop: CancellationToken) {
-    let mut at = replica.revision();
+    let mut dispatched = replica.revision();
     let mut pacing = Pacing::default();
     let mut unfinished = Unfinished::default();
     let mut recent = RecentChanges::default();
     let mut leadership = wakes.leads.clone();
     loop {
-        for (agent, id) in pacing.take_due(Instant::now()) {
+        for Start { agent, id } in pacing.take_due(Instant::now()) {
             if let Some(session) = wakes.sessions.get(&agent) {
                 session.dirty.mark(&id);
             }
         }
-        let newer = history.wait_newer(at, Instant::now() + IDLE);
+        let newer = history.wait_newer(dispatched, Instant::now() + IDLE_TIMEOUT);
         tokio::select! {
             biased;
             () = stop.cancelled() => return,
             Some(()) = OptionFuture::from(pacing.due().map(sleep_until)) => continue,
             Ok(()) = leadership.changed() => {
                 let leads = leadership.borrow_and_update().is_some();
+                // The previous leader may not have sent the newest changes.
                 if leads {
                     recent.iter().for_each(|event| wake(event, &replica, &wakes.sessions));
                 }
@@ -80,7 +81,7 @@ pub async fn run(history: History, replica: Replica, wakes: Wakes, stop: Cancell
                 Err(WaitError::Stopped) => return,
             },
         }
-        at = match history.read_here(at + 1, READ_BYTES).await {
+        dispatched = match history.read_here(dispatched + 1, READ_BYTES).await {
             Ok(entries) => {
                 let own_term = wakes.leads.borrow().map(|leadership| leadership.term);
                 let leads = own_term.is_some() || planted(Bug::ApplierOnFollower);
@@ -90,14 +91,18 @@ pub async fn run(history: History, replica: Replica, wakes: Wakes, stop: Cancell
                     if own_term == Some(applied.entry.decided_term) {
                         note_allocations(&applied.entry, &wakes.sessions);
                     }
-                    events.iter().filter_map(end_of).for_each(|how| {
+                    events.iter().filter_map(end_label).for_each(|how| {
                         wakes.metrics.sandbox_ends.get_or_create(&OneLabel { name: "how", value: how }).inc();
                     });
                     if leads {
-                        let urgent =
-                            events.iter().filter(|event| events.len() < LARGE_ENTRY || !pacing.defers(event));
-                        urgent.for_each(|event| wake(event, &replica, &wakes.sessions));
+                        for event in events {
+                            let is_deferred = events.len() >= LARGE_ENTRY && pacing.try_defer(event);
+                            if !is_deferred {
+                                wake(event, &replica, &wakes.sessions);
+                            }
+                        }
                     } else {
+                        // If this node is elected, the agents with unfinished work go first.
                         events.iter().for_each(|event| unfinished.note(event));
                     }
                     for (id, _) in events.iter().filter_map(|event| event.header.subject.sandbox.as_ref()) {
@@ -107,8 +112,8 @@ pub async fn run(history: History, replica: Replica, wakes: Wakes, stop: Cancell
                         recent.note(event, applied.entry.time);
                         wakes.metrics.templates.count(event, &state);
                         wakes.metrics.volumes.count(&event.kind);
-                        if let (Some(volume), EventKind::Volume(_)) =
-                            (&event.header.subject.volume, &event.kind)
+                        if let Some(volume) = &event.header.subject.volume
+                            && matches!(event.kind, EventKind::Volume(_))
                         {
                             wakes.volume_waiters.wake(&volume.id());
                         }
@@ -116,7 +121,9 @@ pub async fn run(history: History, replica: Replica, wakes: Wakes, stop: Cancell
                     history.topics.announce(applied);
                     applied.count_as_work().await;
                 }
-                entries.last().map_or(at, sandkeeper_control_consensus::history::AppliedEntry::last_revision)
+                entries
+                    .last()
+                    .map_or(dispatched, sandkeeper_control_consensus::history::AppliedEntry::last_revision)
             }
             Err(error) => {
                 debug!(%error, "the applier's event feed was interrupted; reconciling all sandboxes");
@@ -143,7 +150,8 @@ fn note_allocations(entry: &Entry, sessions: &Sessions) {
     }
 }
 
-fn end_of(event: &Event) -> Option<&'static str> {
+/// The label under which the metric of ended sandboxes counts this event.
+fn end_label(event: &Event) -> Option<&'static str> {
     let EventKind::SandboxFailed { exit_code, .. } = &event.kind else { return None };
     Some(match exit_code {
         Some(0) => "exit_0",

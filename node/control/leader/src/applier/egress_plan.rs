@@ -2,13 +2,13 @@
 
 use std::collections::{BTreeMap, HashMap};
 
+use sandkeeper_control_wire::{egress_rules, egress_sources};
 use sandkeeper_egress_rules::HeaderRule;
 use sandkeeper_pki::Issued;
 use sandkeeper_proto::v1;
 use sandkeeper_statemachine::{EgressAuthority, Label, SandboxId, SandboxSpec, State};
 
 use crate::secrets::Secrets;
-use sandkeeper_control_wire::{egress_rules, egress_sources};
 
 /// The most certificates that are kept for one agent.
 const MAX_CERTIFICATES: usize = 256;
@@ -51,7 +51,11 @@ impl Planner {
             match self.fill(state, authority, namespace, &rules, &mut host) {
                 Ok(()) => {}
                 Err(Unavailable::Deleted(why)) => host.unavailable = why,
-                Err(Unavailable::Unreadable(why)) => (host.unavailable, digest) = (why, (!wanted).max(2)),
+                Err(Unavailable::Unreadable(why)) => {
+                    host.unavailable = why;
+                    // Any other digest keeps the sandbox unconfirmed, so the plan is built and sent again.
+                    digest = (!wanted).max(2);
+                }
             }
             hosts.push(host);
         }
@@ -80,7 +84,9 @@ impl Planner {
         host.certificate = certificate;
         host.key = key;
         let value = |name: &str| match state.secret(namespace, name) {
-            Some(secret) => self.secrets.open_named(secret).map_err(Unavailable::Unreadable),
+            Some(secret) => {
+                self.secrets.open_named(secret).map_err(|error| Unavailable::Unreadable(error.to_string()))
+            }
             None => Err(Unavailable::Deleted(format!(
                 "the secret {name} was deleted; set it again with `sandkeeper secret set {name}`"
             ))),
@@ -96,8 +102,10 @@ impl Planner {
         if let Some(known) = self.certificates.get(&key) {
             return Ok(known.clone());
         }
-        let issued = self.secrets.open_authority(stored)?.issue(host);
-        let issued = issued.map_err(|error| format!("cannot issue a certificate for {host}: {error}"))?;
+        let authority = self.secrets.open_authority(stored).map_err(|error| error.to_string())?;
+        let issued = authority
+            .issue(host)
+            .map_err(|error| format!("cannot issue a certificate for {host}: {error}"))?;
         if self.certificates.len() >= MAX_CERTIFICATES {
             self.certificates.clear();
         }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use futures::future::{join, join_all};
 use sandkeeper_control_consensus::raft::LeaderTerm;
 use sandkeeper_control_consensus::replica::Replica;
-use sandkeeper_control_consensus::wall_clock::wall;
+use sandkeeper_control_consensus::wall_clock::{nanos, wall};
 use sandkeeper_control_metrics::Metrics;
 use sandkeeper_failpoints::{Mark, mark};
 use sandkeeper_statemachine::{
@@ -24,15 +24,15 @@ use crate::commands::Commands;
 use crate::sessions::Sessions;
 
 /// How often sessions are checked.
-const LOOK: Duration = Duration::from_millis(250);
+const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
 /// A gap this long between checks means that this node itself was stalled.
-const DEAF: Duration = Duration::from_secs(2);
+const STALLED_AFTER: Duration = Duration::from_secs(2);
 
 /// An agent that holds nothing is forgotten after being lost this long, so that short-lived machines do not fill the
 /// agent table. If it returns, it registers again.
 const FORGOTTEN_AFTER: Duration = Duration::from_hours(24);
-/// The same for an ephemeral worker. It covers a reboot, and ends before the alert on lost agents fires.
+/// How long a lost ephemeral worker is remembered. It covers a reboot, and ends before the alert on lost agents fires.
 const EPHEMERAL_FORGOTTEN_AFTER: Duration = Duration::from_mins(2);
 /// The most agents forgotten per check. Each takes one command.
 const FORGOTTEN_AT_ONCE: usize = 64;
@@ -57,12 +57,12 @@ pub async fn run(
     lost_after: Duration,
     stop: CancellationToken,
 ) {
-    let mut ticks = interval(LOOK);
+    let mut ticks = interval(CHECK_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut heard = LastHeard::default();
     let mut recovery = Recovery::default();
-    let mut last_look = Instant::now();
-    let mut looked_in = None;
+    let mut last_check = Instant::now();
+    let mut checked_in = None;
     let mut counts_from = Instant::now();
     let mut share = 0;
     loop {
@@ -78,14 +78,14 @@ pub async fn run(
         let now = Instant::now();
         // Another leader may have heard from agents in another term. Silence also means nothing if this node was paused
         // or starved.
-        let was_deaf = now.duration_since(last_look) > DEAF;
-        if was_deaf {
+        let was_stalled = now.duration_since(last_check) > STALLED_AFTER;
+        if was_stalled {
             sessions.interrupt_listening();
         }
-        if leadership != looked_in || was_deaf {
+        if leadership != checked_in || was_stalled {
             heard = LastHeard::default();
             recovery = Recovery::default();
-            looked_in = leadership;
+            checked_in = leadership;
             counts_from = now;
         }
         sessions.forget_heard(lost_after);
@@ -93,7 +93,7 @@ pub async fn run(
             // Drain the list, which would otherwise grow.
             sessions.take_departed();
             metrics.recovery_paused.set(0);
-            last_look = Instant::now();
+            last_check = Instant::now();
             continue;
         };
         let state = replica.state();
@@ -136,7 +136,7 @@ pub async fn run(
         if !decided.contains(&false) && has_more {
             ticks.reset_immediately();
         }
-        last_look = Instant::now();
+        last_check = Instant::now();
     }
 }
 
@@ -166,11 +166,11 @@ fn forgotten(state: &State, now: Timestamp) -> Vec<&AgentId> {
     let is_due = |agent: &&Agent| {
         let is_ephemeral = agent.spec.effective_capabilities().features.contains(Capabilities::EPHEMERAL);
         let wait = if is_ephemeral { EPHEMERAL_FORGOTTEN_AFTER } else { FORGOTTEN_AFTER };
-        let wait = i64::try_from(wait.as_nanos()).unwrap_or(i64::MAX);
+
         // A cordon announces a machine's return, but an ephemeral worker also has one from its drain at shutdown.
         agent.status == AgentStatus::Lost
             && (is_ephemeral || !agent.cordoned)
-            && agent.lost_since.is_some_and(|since| since.plus(wait) <= now)
+            && agent.lost_since.is_some_and(|since| since.plus(nanos(wait)) <= now)
     };
     // A pinned volume or a kept layer may have data that exists only on its agent.
     let is_idle = |agent: &&Agent| {

@@ -15,28 +15,32 @@ pub(super) const LARGE_ENTRY: usize = 128;
 const INTERVAL: Duration = Duration::from_millis(100);
 
 /// This many starts wait no longer.
-const MOST: usize = 4_096;
+const MAX_WAITING: usize = 4_096;
+
+/// A sandbox that its agent is to start. Starts sort by agent.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Start {
+    pub(super) agent: AgentId,
+    pub(super) id: SandboxId,
+}
 
 /// The starts that wait for the next round.
 #[derive(Default)]
 pub(super) struct Pacing {
-    starts: Vec<(AgentId, SandboxId)>,
+    starts: Vec<Start>,
     next_round: Option<Instant>,
 }
 
 impl Pacing {
-    /// Keeps `event` for the next round, if it is the first allocation of a FAST sandbox.
-    pub(super) fn defers(&mut self, event: &Event) -> bool {
+    /// Keeps `event` for the next round, if it is the first allocation of a FAST sandbox. Returns whether it has.
+    pub(super) fn try_defer(&mut self, event: &Event) -> bool {
         let subject = &event.header.subject;
-        let (
-            EventKind::SandboxAllocated { generation: 1, .. },
-            Some(agent),
-            Some((id @ SandboxId::Fast(_), _)),
-        ) = (&event.kind, &subject.agent, &subject.sandbox)
-        else {
+        if !matches!(event.kind, EventKind::SandboxAllocated { generation: 1, .. }) {
             return false;
-        };
-        self.starts.push((agent.clone(), id.clone()));
+        }
+        let Some(agent) = &subject.agent else { return false };
+        let Some((id @ SandboxId::Fast(_), _)) = &subject.sandbox else { return false };
+        self.starts.push(Start { agent: agent.clone(), id: id.clone() });
         true
     }
 
@@ -46,8 +50,8 @@ impl Pacing {
     }
 
     /// Takes the starts if a round is due. Those of one agent are adjacent, so that its worker is woken once.
-    pub(super) fn take_due(&mut self, now: Instant) -> Vec<(AgentId, SandboxId)> {
-        let is_due = self.starts.len() >= MOST || self.next_round.is_none_or(|round| round <= now);
+    pub(super) fn take_due(&mut self, now: Instant) -> Vec<Start> {
+        let is_due = self.starts.len() >= MAX_WAITING || self.next_round.is_none_or(|round| round <= now);
         if self.starts.is_empty() || !is_due {
             return Vec::new();
         }
@@ -66,7 +70,7 @@ mod tests {
         let mut pacing = Pacing::default();
         let now = Instant::now();
         let mut round = |starts, at| {
-            pacing.starts.extend(vec![("a".parse().unwrap(), SandboxId::Fast([0; 16])); starts]);
+            pacing.starts.extend((0..starts).map(|_| Start { agent: "a".parse().unwrap(), id: SandboxId::Fast([0; 16]) }));
             (pacing.take_due(at).len(), pacing.due())
         };
         assert_eq!(round(0, now), (0, None));
@@ -74,6 +78,6 @@ mod tests {
         assert_eq!(round(1, now), (0, Some(now + INTERVAL)));
         assert_eq!(round(1, now + INTERVAL / 2), (0, Some(now + INTERVAL)));
         assert_eq!(round(0, now + INTERVAL), (2, None));
-        assert_eq!(round(MOST, now + INTERVAL), (MOST, None));
+        assert_eq!(round(MAX_WAITING, now + INTERVAL), (MAX_WAITING, None));
     }
 }

@@ -10,9 +10,9 @@ use tokio::time::Instant;
 use tracing::{info, warn};
 
 /// How often the message is repeated, so that it stays near the end of the log.
-const AGAIN: Duration = Duration::from_mins(1);
+const LOG_INTERVAL: Duration = Duration::from_mins(1);
 /// The most agents that are named. The rest are only counted.
-const NAMED: usize = 10;
+const MAX_NAMED: usize = 10;
 
 /// Tracks a recovery pause for logging.
 #[derive(Debug, Default)]
@@ -29,7 +29,7 @@ impl Pause {
 
     /// Records that `sandboxes` of these agents are waiting. Logs at the start, every minute, and at the end.
     pub(super) fn note(&mut self, agents: BTreeSet<AgentId>, sandboxes: usize, now: Instant) {
-        let due = self.logged.is_none_or(|logged| now.saturating_duration_since(logged) >= AGAIN);
+        let due = self.logged.is_none_or(|logged| now.saturating_duration_since(logged) >= LOG_INTERVAL);
         if !agents.is_empty() && due {
             self.logged = Some(now);
             mark(Mark::RecoveryPaused);
@@ -50,8 +50,8 @@ impl Pause {
 }
 
 fn names(agents: &BTreeSet<AgentId>) -> String {
-    let named = agents.iter().take(NAMED).map(AgentId::as_str).collect::<Vec<_>>().join(", ");
-    match agents.len().saturating_sub(NAMED) {
+    let named = agents.iter().take(MAX_NAMED).map(AgentId::as_str).collect::<Vec<_>>().join(", ");
+    match agents.len().saturating_sub(MAX_NAMED) {
         0 => named,
         more => format!("{named} and {more} more"),
     }

@@ -174,17 +174,19 @@ pub fn reconcile(state: &State, agent: &AgentId, view: &AgentView, id: &SandboxI
     {
         // No other command is sent until it has our label.
         let generation = unmanaged.generation;
-        let due = once(view, id, generation, SentKind::Adopt);
+        let due = must_send(view, id, generation, SentKind::Adopt);
         return due.then_some(Step::Adopt(generation)).into_iter().collect();
     }
-    if let (Some(sandbox), Some(newest)) = (sandbox, held.last()) {
+    if let Some(sandbox) = sandbox
+        && let Some(newest) = held.last()
+    {
         // Older generations first: a new one is not created while an old one may be there.
         for generation in &held {
             // A terminate stops all generations of a sandbox up to the named one.
-            let speaks_of = |(there, actual): &&(Generation, Actual)| {
-                there == generation || (there > generation && *actual == Actual::Stopping)
+            let is_about_it = |(reported, actual): &&(Generation, Actual)| {
+                reported == generation || (reported > generation && *actual == Actual::Stopping)
             };
-            let here = actual.filter(speaks_of).map(|(_, actual)| actual);
+            let here = actual.filter(is_about_it).map(|(_, actual)| actual);
             let newest_here = generation == newest;
             // A sandbox from a backup may be running elsewhere, so it starts only once an operator confirms the
             // restore.
@@ -225,7 +227,7 @@ fn reconcile_held(
     match actual {
         _ if !wanted && absent => Some(Step::Report(generation, ReportedState::Absent)),
         Some(Actual::Stopping) if wanted => None,
-        Some(Actual::Stopping) => hurry(view, sandbox, generation),
+        Some(Actual::Stopping) => terminate_with_new_grace(view, sandbox, generation),
         _ if !wanted => terminate_once(view, &sandbox.id, generation, status.termination_grace),
         None if status.phase == Phase::Allocated => {
             if startable {
@@ -239,17 +241,17 @@ fn reconcile_held(
         Some(Actual::Running { endpoints, lease_revision }) => {
             let confirms = *lease_revision == status.lease_revision && status.lease != status.wanted_lease();
             let known = status.phase == Phase::Running && *status.endpoints == **endpoints && !confirms;
-            let endpoints = endpoints.clone();
-            let lease_revision = *lease_revision;
-            let running = ReportedState::Running { endpoints, lease_revision };
+            let running =
+                ReportedState::Running { endpoints: endpoints.clone(), lease_revision: *lease_revision };
             (!known).then_some(Step::Report(generation, running))
         }
         Some(Actual::Exited { exit_code, reason, expired, lease_over }) => {
-            let exit_code = *exit_code;
-            let reason = reason.clone();
-            let expired = *expired;
-            let lease_over = *lease_over;
-            let exited = ReportedState::Exited { exit_code, reason, expired, lease_over };
+            let exited = ReportedState::Exited {
+                exit_code: *exit_code,
+                reason: reason.clone(),
+                expired: *expired,
+                lease_over: *lease_over,
+            };
             Some(Step::Report(generation, exited))
         }
         Some(Actual::Saved(memory)) => Some(Step::Report(generation, ReportedState::Saved(memory.clone()))),
@@ -274,7 +276,6 @@ fn reconcile_unheld(
     actual: &Actual,
     view: &AgentView,
 ) -> Option<Step> {
-    let id_of = |sandbox: &Sandbox| sandbox.id.clone();
     match (sandbox, actual) {
         (_, Actual::Stopping) => None,
         // The log and exit code of a failed sandbox are kept until it is terminated or reset.
@@ -285,9 +286,7 @@ fn reconcile_unheld(
         {
             None
         }
-        (Some(sandbox), _) => {
-            terminate_once(view, &id_of(sandbox), generation, sandbox.status.termination_grace)
-        }
+        (Some(sandbox), _) => terminate_once(view, &sandbox.id, generation, sandbox.status.termination_grace),
         // It is neither running nor known, so it is safe to remove.
         (None, Actual::Exited { .. } | Actual::Failed { .. } | Actual::Saved(_) | Actual::Ended(_)) => {
             Some(Step::Terminate(generation))
@@ -297,7 +296,7 @@ fn reconcile_unheld(
 }
 
 fn create_once(view: &AgentView, id: &SandboxId, generation: Generation) -> Option<Step> {
-    once(view, id, generation, SentKind::Create).then_some(Step::Create(generation))
+    must_send(view, id, generation, SentKind::Create).then_some(Step::Create(generation))
 }
 
 fn terminate_once(
@@ -306,11 +305,11 @@ fn terminate_once(
     generation: Generation,
     grace: Option<i64>,
 ) -> Option<Step> {
-    once(view, id, generation, SentKind::Terminate { grace }).then_some(Step::Terminate(generation))
+    must_send(view, id, generation, SentKind::Terminate { grace }).then_some(Step::Terminate(generation))
 }
 
 /// Repeats the terminate if the grace period has changed since it was sent.
-fn hurry(view: &AgentView, sandbox: &Sandbox, generation: Generation) -> Option<Step> {
+fn terminate_with_new_grace(view: &AgentView, sandbox: &Sandbox, generation: Generation) -> Option<Step> {
     let grace = Some(sandbox.status.termination_grace?);
     let sent = view.sent.get(&sandbox.id);
     let is_sent =
@@ -319,7 +318,7 @@ fn hurry(view: &AgentView, sandbox: &Sandbox, generation: Generation) -> Option<
 }
 
 /// Whether the command must be sent: it has not been sent yet, or its response is overdue.
-fn once(view: &AgentView, id: &SandboxId, generation: Generation, what: SentKind) -> bool {
+fn must_send(view: &AgentView, id: &SandboxId, generation: Generation, what: SentKind) -> bool {
     let sent = view.sent.get(id);
     !sent.is_some_and(|sent| sent.generation == generation && sent.what == what && !sent.overdue)
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use sandkeeper_statemachine::{AgentId, AgentStatus, Incarnation, State};
 use tokio::time::Instant;
 
-use crate::sessions::Sessions;
+use crate::sessions::{LastMessage, Sessions};
 
 /// An agent that is silent for this long has missed a heartbeat at any pace. No lease is as short.
 const SUSPECT_AFTER: Duration = Duration::from_secs(4);
@@ -15,7 +15,7 @@ const SUSPECT_AFTER: Duration = Duration::from_secs(4);
 /// When each agent was last heard from, or when this node became leader if that is later. Lease expiry depends on this,
 /// so it is never earlier than the true time.
 #[derive(Debug, Default)]
-pub(super) struct LastHeard(BTreeMap<AgentId, (Incarnation, Instant)>);
+pub(super) struct LastHeard(BTreeMap<AgentId, LastMessage>);
 
 impl LastHeard {
     /// Updates the times from the sessions. `now` must be read before the call.
@@ -29,11 +29,11 @@ impl LastHeard {
             let incarnation = agent.spec.incarnation;
             let before = seek(&mut known, id, incarnation).unwrap_or(now);
             let last = seek(&mut open, id, incarnation).map_or(before, |heard| heard.max(before));
-            (id.clone(), (incarnation, last))
+            (id.clone(), LastMessage { incarnation, at: last })
         });
         self.0 = heard.collect();
         let departed = sessions.take_departed();
-        for (id, (incarnation, last)) in &mut self.0 {
+        for (id, LastMessage { incarnation, at: last }) in &mut self.0 {
             if let Some(heard) = departed.heard(id, *incarnation) {
                 *last = heard.max(*last);
             }
@@ -42,7 +42,7 @@ impl LastHeard {
 
     /// How long an agent has been silent; zero for an unknown agent.
     pub(super) fn silence(&self, agent: &AgentId, now: Instant) -> Duration {
-        self.0.get(agent).map_or(Duration::ZERO, |(_, heard)| now.saturating_duration_since(*heard))
+        self.0.get(agent).map_or(Duration::ZERO, |last| now.saturating_duration_since(last.at))
     }
 
     /// READY agents that have been silent for `lost_after`.
@@ -52,8 +52,7 @@ impl LastHeard {
         now: Instant,
         lost_after: Duration,
     ) -> Vec<(AgentId, Incarnation)> {
-        let silent =
-            self.0.iter().filter(|(_, (_, heard))| now.saturating_duration_since(*heard) >= lost_after);
+        let silent = self.0.iter().filter(|(_, last)| now.saturating_duration_since(last.at) >= lost_after);
         let ready =
             silent.filter_map(|(id, _)| state.agent(id)).filter(|agent| agent.status == AgentStatus::Ready);
         ready.map(|agent| (agent.spec.agent_id.clone(), agent.spec.incarnation)).collect()
@@ -69,18 +68,18 @@ impl LastHeard {
 
     #[cfg(test)]
     pub(super) fn heard(mut self, agent: &AgentId, incarnation: Incarnation, at: Instant) -> Self {
-        self.0.insert(agent.clone(), (incarnation, at));
+        self.0.insert(agent.clone(), LastMessage { incarnation, at });
         self
     }
 }
 
 /// Advances to `agent`, and returns when this incarnation was last heard from.
 fn seek(
-    by_name: &mut Peekable<impl Iterator<Item = (AgentId, (Incarnation, Instant))>>,
+    by_name: &mut Peekable<impl Iterator<Item = (AgentId, LastMessage)>>,
     agent: &AgentId,
     incarnation: Incarnation,
 ) -> Option<Instant> {
     while by_name.next_if(|(id, _)| id < agent).is_some() {}
-    let (_, (of, heard)) = by_name.next_if(|(id, _)| id == agent)?;
-    (of == incarnation).then_some(heard)
+    let (_, last) = by_name.next_if(|(id, _)| id == agent)?;
+    (last.incarnation == incarnation).then_some(last.at)
 }

@@ -6,12 +6,13 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use sandkeeper_statemachine::{AccessEvent, AgentId, Event, EventKind, SandboxId, Timestamp};
+use sandkeeper_vocabulary::nanos::SECOND;
 
 /// The most that are remembered: twice the decider's queue.
-const MOST: usize = 16_384;
+const MAX_REMEMBERED: usize = 16_384;
 
 /// A leader has sent a change if it has decided another event this many nanoseconds later.
-const SENT_WITHIN: i64 = 3_000_000_000;
+const SENT_WITHIN: i64 = 3 * SECOND;
 
 /// The newest changes of terms, egress rules and secrets. No event confirms them, so they are kept for a time.
 #[derive(Default)]
@@ -25,7 +26,7 @@ struct Change {
 impl RecentChanges {
     pub(super) fn note(&mut self, event: &Event, time: Timestamp) {
         let is_sent = |oldest: &Change| oldest.time.plus(SENT_WITHIN) < time;
-        while self.0.len() >= MOST || self.0.front().is_some_and(is_sent) {
+        while self.0.len() >= MAX_REMEMBERED || self.0.front().is_some_and(is_sent) {
             self.0.pop_front();
         }
         let is_change = match &event.kind {
@@ -63,7 +64,9 @@ impl Unfinished {
                 | EventKind::SandboxStopping { .. }
         );
         match &subject.agent {
-            Some(agent) if begins && self.0.len() < MOST => self.0.insert(id.clone(), agent.clone()),
+            Some(agent) if begins && self.0.len() < MAX_REMEMBERED => {
+                self.0.insert(id.clone(), agent.clone())
+            }
             _ => self.0.remove(id),
         };
     }

@@ -2,6 +2,10 @@
 
 use std::collections::BTreeMap;
 
+use sandkeeper_control_wire::{
+    FieldError, allow_list, cluster_image, duration, host_ports, in_field, mode, mode_of, resources,
+    wire_options, wire_probe,
+};
 use sandkeeper_proto::legacy_reasons::report_cause;
 use sandkeeper_proto::v1;
 use sandkeeper_statemachine::limits::{MAX_ENDPOINT_BYTES, MAX_PORTS};
@@ -9,15 +13,12 @@ use sandkeeper_statemachine::{
     Adoptable, Generation, Label, Lifecycle, Mode, Network, Origin, Phase, ReportedState, RequestId,
     Resources, Sandbox, SandboxId, SandboxName, SandboxSpec, SharedSpec, State,
 };
+use sandkeeper_vocabulary::nanos::MILLISECOND;
 use uuid::Uuid;
 
 use super::reconcile::{Actual, Heard, Unmanaged};
 use super::volumes;
 use crate::secrets::memory_keys;
-use sandkeeper_control_wire::{
-    allow_list, cluster_image, duration, host_ports, in_field, mode, mode_of, resources, wire_options,
-    wire_probe,
-};
 
 /// The command that creates a generation of a sandbox. `remaining` is its time to live in nanoseconds, if it expires.
 pub(super) fn create_command(
@@ -33,6 +34,7 @@ pub(super) fn create_command(
     let connection = sandbox.allocation(generation).map(|held| &held.connection);
     let network = connection.map_or(0, |connection| mode(connection.mode).into());
     let host_ports = connection.map(host_ports).unwrap_or_default();
+    // The worker adds the trace context and the egress plan.
     v1::CreateCommand {
         traceparent: String::new(),
         sandbox_id: sandbox.id.to_string(),
@@ -111,11 +113,22 @@ pub(super) fn lease(sandbox: &Sandbox) -> Option<v1::Lease> {
 
 /// The idle timeout that the agent must apply. 0 means none.
 pub(super) fn idle_timeout_millis(sandbox: &Sandbox) -> u64 {
-    sandbox.idle_policy().map_or(0, |idle| idle.timeout.unsigned_abs() / 1_000_000)
+    sandbox.idle_policy().map_or(0, |idle| (idle.timeout / MILLISECOND).unsigned_abs())
+}
+
+/// Why an agent's report is malformed.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum ReportError {
+    #[error(transparent)]
+    Field(#[from] FieldError),
+    #[error("report.spec: {0} is not a port")]
+    Port(i32),
+    #[error("report.state is not set")]
+    NoState,
 }
 
 /// Decodes a report. Fails if it is malformed.
-pub(super) fn heard(report: &v1::SandboxReport) -> Result<(SandboxId, Heard), String> {
+pub(super) fn decode_report(report: &v1::SandboxReport) -> Result<(SandboxId, Heard), ReportError> {
     let id: SandboxId = in_field("report.sandbox_id", report.sandbox_id.parse())?;
     let origin = match report.origin() {
         v1::SandboxOrigin::Unspecified | v1::SandboxOrigin::Ours => {
@@ -132,9 +145,9 @@ pub(super) fn heard(report: &v1::SandboxReport) -> Result<(SandboxId, Heard), St
 }
 
 /// The spec of an unlabelled sandbox. Limits are checked at adoption.
-fn adoptable(create: &v1::CreateCommand) -> Result<Adoptable, String> {
-    let port = |port: &i32| u16::try_from(*port).map_err(|_| format!("report.spec: {port} is not a port"));
-    let pair = |(inside, outside): (&i32, &i32)| Ok::<_, String>((port(inside)?, port(outside)?));
+fn adoptable(create: &v1::CreateCommand) -> Result<Adoptable, ReportError> {
+    let port = |port: &i32| u16::try_from(*port).map_err(|_| ReportError::Port(*port));
+    let pair = |(inside, outside): (&i32, &i32)| Ok::<_, ReportError>((port(inside)?, port(outside)?));
     let network = Network {
         mode: mode_of(create.network()),
         host_ports: create.host_ports.iter().map(pair).collect::<Result<_, _>>()?,
@@ -169,7 +182,7 @@ fn adoptable(create: &v1::CreateCommand) -> Result<Adoptable, String> {
 }
 
 /// `None` if the sandbox is absent.
-fn actual(report: &v1::SandboxReport) -> Result<Option<Actual>, String> {
+fn actual(report: &v1::SandboxReport) -> Result<Option<Actual>, ReportError> {
     let reason = || report.reason.clone();
     let cause = report_cause(report);
     let is_overdue = report.expired || report.lease_over;
@@ -201,15 +214,15 @@ fn actual(report: &v1::SandboxReport) -> Result<Option<Actual>, String> {
         v1::SandboxState::Exited if cause == v1::SandboxCause::OutOfMemory && !is_overdue => {
             Some(Actual::Ended(ReportedState::OutOfMemory { exit_code: report.exit_code, reason: reason() }))
         }
-        v1::SandboxState::Exited => {
-            let exit_code = report.exit_code;
-            let expired = report.expired;
-            let lease_over = report.lease_over;
-            Some(Actual::Exited { exit_code, reason: reason(), expired, lease_over })
-        }
+        v1::SandboxState::Exited => Some(Actual::Exited {
+            exit_code: report.exit_code,
+            reason: reason(),
+            expired: report.expired,
+            lease_over: report.lease_over,
+        }),
         v1::SandboxState::Failed => Some(Actual::Failed { reason: reason(), elsewhere: report.elsewhere }),
         v1::SandboxState::Absent => None,
-        v1::SandboxState::Unspecified => return Err("report.state is not set".into()),
+        v1::SandboxState::Unspecified => return Err(ReportError::NoState),
     };
     Ok(actual)
 }

@@ -60,7 +60,7 @@ use crate::secrets::Secrets;
 use crate::sessions::{CopyIndex, DirtyVolumes, Marked, Session, Turns, Unsent};
 
 /// The most sandboxes for which the state is read in place, which blocks the state machine.
-const FEW: usize = 64;
+const MAX_IN_PLACE: usize = 64;
 
 /// A worker's verdict on its agent.
 #[derive(Debug, PartialEq, Eq)]
@@ -89,6 +89,12 @@ pub struct WorkerContext {
     pub secrets: Secrets,
     pub stores: VolumeStores,
     pub unsent: Unsent,
+}
+
+/// When a command was sent, and how long its response may take.
+struct Retry {
+    sent: Instant,
+    delay: Duration,
 }
 
 /// Reconciles one agent with the state, for one session and term.
@@ -122,8 +128,10 @@ pub struct Worker {
     /// The agent's sandboxes that need nothing. They are not in `view`, `settings` or `activity`.
     steady: SteadySet,
     backlog: Backlog,
-    sent_at: BTreeMap<SandboxId, (Instant, Duration)>,
+    /// When each unsettled command becomes overdue.
+    retries: BTreeMap<SandboxId, Retry>,
     settings: HashMap<SandboxId, SentSettings>,
+    /// When each sandbox that the state does not know was first seen.
     orphans: BTreeMap<SandboxId, Instant>,
     knowledge: LeaderKnowledge,
     progress: Progress,
@@ -136,6 +144,7 @@ pub struct Worker {
     layers: Option<SentLayers>,
     /// A command has named a layer since the last plan. That layer may be discarded before any plan lists it.
     named_layer: bool,
+    /// The sandboxes about which a report is in flight to the decider.
     reporting: BTreeSet<SandboxId>,
     /// Reconciled again when the outbox has capacity.
     wants_outbox: BTreeSet<SandboxId>,
@@ -194,7 +203,7 @@ impl Worker {
             view: None,
             steady: SteadySet::default(),
             backlog: Backlog::default(),
-            sent_at: BTreeMap::new(),
+            retries: BTreeMap::new(),
             settings: HashMap::new(),
             orphans: BTreeMap::new(),
             knowledge: knowledge.clone(),
@@ -239,7 +248,7 @@ impl Worker {
 
     /// Runs `work`, which covers `sandboxes` sandboxes, on the newest state.
     fn with_state(&mut self, replica: &Replica, sandboxes: usize, work: impl FnOnce(&mut Self, &State)) {
-        if sandboxes <= FEW && self.unknown.count() <= FEW {
+        if sandboxes <= MAX_IN_PLACE && self.unknown.count() <= MAX_IN_PLACE {
             replica.look(|view| {
                 if self.may_act_on(view) {
                     work(self, &view.state);
@@ -282,21 +291,22 @@ impl Worker {
     /// one is late, and when the agent's record may have changed.
     pub fn look_after(&mut self, replica: &Replica) {
         let may_be_late =
-            self.sent_at.len() + self.orphans.len() + self.undecided.len() + self.unconfirmed.len();
+            self.retries.len() + self.orphans.len() + self.undecided.len() + self.unconfirmed.len();
         let may_ask = self.asked.is_none() && matches!(self.turn, Turn::Has { .. });
-        self.with_state(replica, if may_ask { usize::MAX } else { may_be_late }, Self::look_after_in);
+        self.with_state(replica, if may_ask { usize::MAX } else { may_be_late }, Self::maintain_in);
         if self.volumes.as_ref().is_some_and(|volumes| volumes.is_review_due()) {
             self.sync_volumes_now(replica);
         }
     }
 
-    fn look_after_in(&mut self, state: &State) {
+    fn maintain_in(&mut self, state: &State) {
         self.end_long_turn();
         if !self.is_registered(state) {
             // Reports from before the agent was lost are stale.
             self.asked = None;
             self.expectation = None;
-            if self.view.take().is_some() {
+            if self.view.is_some() {
+                self.view = None;
                 self.steady = SteadySet::default();
                 self.settings = HashMap::new();
                 self.backlog.clear();
@@ -308,7 +318,7 @@ impl Worker {
                 agent.status == AgentStatus::Ready && agent.spec.incarnation != self.session.spec.incarnation
             });
             // A hello does not prove that the agent receives responses. Its first heartbeat does.
-            if self.heartbeat > 0 && self.lives() && !self.registering {
+            if self.heartbeat > 0 && self.is_agent_alive() && !self.registering {
                 self.register();
             }
             return;
@@ -320,14 +330,17 @@ impl Worker {
         self.reseal_authority(state);
         // No command precedes the inventory, so this holds back every create that is being moved.
         let is_moving = || self.unsent.is_moving(self.term, &self.session.spec.agent_id);
-        if self.asked.is_none() && self.lives() && !is_moving() && self.has_turn(state) {
-            self.ask(state);
+        if self.asked.is_none() && self.is_agent_alive() && !is_moving() {
+            let has_turn = self.request_turn(state);
+            if has_turn {
+                self.ask_for_sandboxes(state);
+            }
         }
         self.retry(state);
         self.plan_layers(state);
     }
 
-    fn lives(&self) -> bool {
+    fn is_agent_alive(&self) -> bool {
         self.session.last_heard().elapsed() < self.alive
     }
 
@@ -344,11 +357,11 @@ impl Worker {
     /// Reconciles the marked items.
     pub fn look_at(&mut self, marked: Marked, replica: &Replica) {
         if self.view.is_none() {
-            return self.look_at_later(marked, replica);
+            return self.note_early_marks(marked, replica);
         }
         if marked.all {
             let Some(state) = self.own_state(replica) else { return };
-            self.look_after_in(&state);
+            self.maintain_in(&state);
             self.reconcile_all(&state);
             return;
         }
@@ -363,7 +376,7 @@ impl Worker {
     }
 
     /// Handles marks that come before the inventory.
-    fn look_at_later(&mut self, marked: Marked, replica: &Replica) {
+    fn note_early_marks(&mut self, marked: Marked, replica: &Replica) {
         let names_work = !marked.sandboxes.is_empty()
             || matches!(&marked.volumes, DirtyVolumes::Only(ids) if !ids.is_empty());
         // The marks of a lost agent are those of its own loss.
@@ -394,9 +407,9 @@ impl Worker {
     }
 
     fn reconcile(&mut self, state: &State, ids: impl IntoIterator<Item = SandboxId>) {
-        let registered = self.is_registered(state);
-        if !registered {
-            return; // no command before the registration of this incarnation has committed
+        // No command is sent before the registration of this incarnation has committed.
+        if !self.is_registered(state) {
+            return;
         }
         for id in ids {
             if self.is_still_steady(state, &id) {
@@ -462,12 +475,12 @@ impl Worker {
             |sent: &Sent| !matches!(sent.what, SentKind::Terminate { .. }) && sent.sequence <= view.processed;
         if view.actual.contains_key(id) && view.sent.get(id).is_some_and(done) {
             view.sent.remove(id);
-            self.sent_at.remove(id);
+            self.retries.remove(id);
         }
         match (held, view.actual.get(id)) {
             (None, None) => {
                 view.sent.remove(id);
-                self.sent_at.remove(id);
+                self.retries.remove(id);
                 self.settings.remove(id);
                 self.orphans.remove(id);
             }
@@ -510,8 +523,8 @@ impl Worker {
     /// Reconciles overdue commands and orphans again.
     fn retry(&mut self, state: &State) {
         let now = Instant::now();
-        let over = |(_, (since, wait)): &(&SandboxId, &(Instant, Duration))| now >= *since + *wait;
-        let mut again: BTreeSet<_> = self.sent_at.iter().filter(over).map(|(id, _)| id.clone()).collect();
+        let overdue = self.retries.iter().filter(|(_, retry)| now >= retry.sent + retry.delay);
+        let mut again: BTreeSet<_> = overdue.map(|(id, _)| id.clone()).collect();
         if let Some(view) = &mut self.view {
             for id in &again {
                 if let Some(sent) = view.sent.get_mut(id) {
@@ -520,6 +533,7 @@ impl Worker {
             }
         }
         again.extend(self.orphans.keys().cloned());
+        // Without a record of what was sent, their settings are sent again.
         for id in &self.unconfirmed {
             self.settings.remove(id);
         }

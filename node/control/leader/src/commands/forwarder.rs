@@ -22,9 +22,9 @@ use crate::decider::{MAX_QUEUED_COMMANDS, QueueSender};
 const MAX_DEADLINE: Duration = Duration::from_secs(24 * 3600);
 
 /// The capacity of the response queue for one node.
-const ANSWERS: usize = 256;
+const QUEUED_RESPONSES: usize = 256;
 /// The maximum response size: a peer's message limit, less the envelope.
-const MAX_ANSWER: usize = codec::MAX_MESSAGE_BYTES - 1024;
+const MAX_RESPONSE_BYTES: usize = codec::MAX_MESSAGE_BYTES - 1024;
 
 /// The leader's half of forwarding.
 pub struct CommandForwarder {
@@ -45,13 +45,13 @@ impl Forwarder for CommandForwarder {
         &self,
         requests: Streaming<ForwardRequest>,
     ) -> BoxStream<'static, Result<ForwardResponse, Status>> {
-        let (answers, receiver) = mpsc::channel(ANSWERS);
+        let (responses, receiver) = mpsc::channel(QUEUED_RESPONSES);
         let queue = self.queue.clone();
         let stop = self.stop.clone();
         self.tasks.spawn(async move {
             tokio::select! {
                 () = stop.cancelled() => {}
-                () = serve(requests, &queue, &answers) => {}
+                () = serve(requests, &queue, &responses) => {}
             }
         });
         ReceiverStream::new(receiver).boxed()
@@ -61,7 +61,7 @@ impl Forwarder for CommandForwarder {
 async fn serve(
     mut requests: Streaming<ForwardRequest>,
     queue: &QueueSender,
-    answers: &mpsc::Sender<Result<ForwardResponse, Status>>,
+    responses: &mpsc::Sender<Result<ForwardResponse, Status>>,
 ) {
     let mut waiting = FuturesUnordered::new();
     loop {
@@ -70,8 +70,8 @@ async fn serve(
                 Some(Ok(request)) => waiting.push(decide(request, queue)),
                 _ => return,
             },
-            Some(answer) = waiting.next(), if !waiting.is_empty() => {
-                if answers.send(Ok(answer)).await.is_err() {
+            Some(response) = waiting.next(), if !waiting.is_empty() => {
+                if responses.send(Ok(response)).await.is_err() {
                     return;
                 }
             }
@@ -82,7 +82,7 @@ async fn serve(
 async fn decide(request: ForwardRequest, queue: &QueueSender) -> ForwardResponse {
     let deadline = Instant::now() + Duration::from_millis(request.deadline_millis).min(MAX_DEADLINE);
     let span = Span::from_traceparent(&request.traceparent).child(SpanKind::Server, FORWARD_SPAN);
-    let answer = match sandkeeper_statemachine::decode::<Request>(&request.command) {
+    let response = match sandkeeper_statemachine::decode::<Request>(&request.command) {
         Err(error) => Forwarded::Undecided(format!("the leader cannot decode the command: {error}")),
         Ok(command) if !command.is_forwardable() => {
             tracing::warn!(actor = %command.actor, "access denied: a peer forwarded a command that only the leader gives");
@@ -90,13 +90,13 @@ async fn decide(request: ForwardRequest, queue: &QueueSender) -> ForwardResponse
             Forwarded::Answered(Err(Rejection::PermissionDenied(why)))
         }
         Ok(command) => match span.in_scope(|| queue.push(command, deadline, None)) {
-            Ok(answer) => Forwarded::from(Ok(answer.await.unwrap_or_else(|_| Err(dropped())))),
+            Ok(response) => Forwarded::from(Ok(response.await.unwrap_or_else(|_| Err(dropped())))),
             Err(full) => Forwarded::from(Err(full)),
         },
     };
-    answer.record_in(&span);
-    let mut outcome = codec::encode(&answer);
-    if outcome.len() > MAX_ANSWER {
+    response.record_in(&span);
+    let mut outcome = codec::encode(&response);
+    if outcome.len() > MAX_RESPONSE_BYTES {
         // An oversized response would end the stream and fail every other command on it.
         let why = "the response is too large to forward; request less, or send the request to the leader"
             .to_owned();

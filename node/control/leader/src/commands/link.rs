@@ -25,12 +25,12 @@ use super::{FORWARD_SPAN, Forwarded};
 use crate::decider::{MAX_QUEUED_COMMANDS, MAX_QUEUED_NEW_WORK, QUIET_BACKLOG, QUIET_RESERVE, Share, Shares};
 
 /// How long the leader may take to open the stream.
-const OPENING: Duration = Duration::from_secs(2);
+const OPEN_TIMEOUT: Duration = Duration::from_secs(2);
 /// The retry delay if the stream could not be opened. All pending commands share it, or each would dial a
 /// dead leader many times a second.
-const PAUSE: Duration = Duration::from_millis(20);
+const RETRY_DELAY: Duration = Duration::from_millis(20);
 /// The interval for dropping abandoned commands while the in-flight limit is reached.
-const SWEEP: Duration = Duration::from_millis(100);
+const SWEEP_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A command that awaits the leader's response.
 struct Pending {
@@ -40,12 +40,19 @@ struct Pending {
     reply: oneshot::Sender<Forwarded>,
 }
 
+/// Where a stream leads, and the queue of its task.
+struct OpenStream {
+    leader: NodeId,
+    address: String,
+    sender: mpsc::Sender<Pending>,
+}
+
 /// The stream to the current leader.
 pub(super) struct Link {
     peers: Arc<Peers>,
     stop: CancellationToken,
     tasks: TaskTracker,
-    current: Mutex<Option<(NodeId, String, mpsc::Sender<Pending>)>>,
+    current: Mutex<Option<OpenStream>>,
     /// Limits only new work, so that other commands always find capacity, as in the leader's queue.
     new_work: Semaphore,
     /// More places for new work. Each namespace gets only a few, so that a flood leaves some for the others.
@@ -85,35 +92,35 @@ impl Link {
         } else {
             None
         };
-        let (reply, answer) = oneshot::channel();
+        let (reply, response) = oneshot::channel();
         let span = Span::current().child(SpanKind::Client, FORWARD_SPAN);
         span.set("sandkeeper.leader", &member.name);
         let pending =
             Pending { command: codec::encode(request), deadline, traceparent: span.traceparent(), reply };
         let lost = || Forwarded::Undecided(format!("the connection to the leader, {member}, was lost"));
-        let answer = match timeout_at(deadline, self.sender(leader, member).send(pending)).await {
-            Ok(Ok(())) => answer.await.unwrap_or_else(|_| lost()),
+        let response = match timeout_at(deadline, self.sender(leader, member).send(pending)).await {
+            Ok(Ok(())) => response.await.unwrap_or_else(|_| lost()),
             Ok(Err(_)) => lost(),
             Err(_) => Forwarded::Undecided(format!("the leader, {member}, is not accepting commands")),
         };
-        answer.record_in(&span);
-        answer
+        response.record_in(&span);
+        response
     }
 
     /// The stream to `leader`. Opens a new one if the old one has ended or goes to another node.
     fn sender(&self, leader: NodeId, member: &Member) -> mpsc::Sender<Pending> {
         let mut current = self.current.lock();
-        if let Some((id, address, sender)) = &*current
-            && *id == leader
-            && *address == member.peer_address
-            && !sender.is_closed()
+        if let Some(stream) = &*current
+            && stream.leader == leader
+            && stream.address == member.peer_address
+            && !stream.sender.is_closed()
         {
-            return sender.clone();
+            return stream.sender.clone();
         }
         let (sender, receiver) = mpsc::channel(MAX_QUEUED_COMMANDS);
         let peers = Arc::clone(&self.peers);
         let member = member.clone();
-        *current = Some((leader, member.peer_address.clone(), sender.clone()));
+        *current = Some(OpenStream { leader, address: member.peer_address.clone(), sender: sender.clone() });
         let stop = self.stop.clone();
         self.tasks.spawn(async move {
             let why = tokio::select! {
@@ -134,19 +141,19 @@ async fn open(peers: &Peers, leader: NodeId, member: &Member) -> Result<Stream, 
         .client_on(&Handle::current(), &member.peer_address, leader)
         .map_err(|error| error.to_string())?;
     let (outbound, requests) = mpsc::channel(256);
-    let opened = timeout(OPENING, client.forward(ReceiverStream::new(requests))).await;
-    let answers = opened
+    let opened = timeout(OPEN_TIMEOUT, client.forward(ReceiverStream::new(requests))).await;
+    let responses = opened
         .map_err(|_| "timed out opening a stream to the leader".to_owned())?
         .map_err(|status| status.to_string())?;
-    Ok((outbound, answers.into_inner()))
+    Ok((outbound, responses.into_inner()))
 }
 
 /// Runs one stream until it ends, and returns why. Pending commands are dropped, and their senders retry.
 async fn run(peers: &Peers, leader: NodeId, member: &Member, mut waiting: mpsc::Receiver<Pending>) -> String {
-    let (outbound, mut answers) = match open(peers, leader, member).await {
+    let (outbound, mut responses) = match open(peers, leader, member).await {
         Ok(stream) => stream,
         Err(why) => {
-            sleep(PAUSE).await;
+            sleep(RETRY_DELAY).await;
             return why;
         }
     };
@@ -156,8 +163,8 @@ async fn run(peers: &Peers, leader: NodeId, member: &Member, mut waiting: mpsc::
         let is_full = pending.len() >= MAX_QUEUED_COMMANDS;
         // No arm awaits, so responses are always read and the leader can always keep writing and reading.
         tokio::select! {
-            answer = answers.next() => match answer {
-                Some(Ok(answer)) => give(&answer, &mut pending),
+            response = responses.next() => match response {
+                Some(Ok(response)) => deliver(&response, &mut pending),
                 Some(Err(status)) => return status.to_string(),
                 None => return "the leader closed the stream".into(),
             },
@@ -170,7 +177,7 @@ async fn run(peers: &Peers, leader: NodeId, member: &Member, mut waiting: mpsc::
                 pending.insert(next_id, waiter.reply);
                 place.send(request);
             }
-            () = sleep(SWEEP), if is_full => pending.retain(|_, reply| !reply.is_closed()),
+            () = sleep(SWEEP_INTERVAL), if is_full => pending.retain(|_, reply| !reply.is_closed()),
         }
     }
 }
@@ -184,9 +191,9 @@ async fn next_command<'a>(
     Some((place, waiting.recv().await?))
 }
 
-fn give(answer: &ForwardResponse, pending: &mut BTreeMap<u64, oneshot::Sender<Forwarded>>) {
-    let Some(reply) = pending.remove(&answer.id) else { return };
-    let forwarded = sandkeeper_statemachine::decode(&answer.outcome).unwrap_or_else(|error| {
+fn deliver(response: &ForwardResponse, pending: &mut BTreeMap<u64, oneshot::Sender<Forwarded>>) {
+    let Some(reply) = pending.remove(&response.id) else { return };
+    let forwarded = sandkeeper_statemachine::decode(&response.outcome).unwrap_or_else(|error| {
         warn!(%error, "cannot decode the leader's response");
         Forwarded::Undecided(format!("cannot decode the leader's response: {error}"))
     });
@@ -265,14 +272,14 @@ mod tests {
                 // Stagger the commands.
                 sleep(Duration::from_micros(300 * number)).await;
                 for _ in 0..10 {
-                    let answer = link.send(2, &member, &request, Instant::now() + OPENING).await;
-                    assert!(matches!(answer, Forwarded::Undecided(_)));
-                    sleep(PAUSE).await;
+                    let response = link.send(2, &member, &request, Instant::now() + OPEN_TIMEOUT).await;
+                    assert!(matches!(response, Forwarded::Undecided(_)));
+                    sleep(RETRY_DELAY).await;
                 }
             }
         });
         futures::future::join_all(callers).await;
-        let intervals = began.elapsed().as_millis() / PAUSE.as_millis();
+        let intervals = began.elapsed().as_millis() / RETRY_DELAY.as_millis();
         let dialled = dialled.load(Ordering::Relaxed);
         assert!(u128::from(dialled) <= intervals + 1, "{dialled} times in {intervals} intervals");
         leader.abort();

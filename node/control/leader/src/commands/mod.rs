@@ -83,8 +83,8 @@ impl Forwarded {
 }
 
 impl From<Result<Answer, Full>> for Forwarded {
-    fn from(answer: Result<Answer, Full>) -> Self {
-        match answer {
+    fn from(response: Result<Answer, Full>) -> Self {
+        match response {
             Ok(Ok(Ok(outcome))) => Self::Answered(Ok(outcome)),
             Ok(Ok(Err(Refusal::Rejected(rejection)))) => Self::Answered(Err(rejection)),
             Ok(Ok(Err(Refusal::DiskLow(low)))) => Self::DiskLow(low),
@@ -131,13 +131,13 @@ impl Commands {
                 return Err(SubmitError::Unavailable(why.into()));
             }
             let leader = self.inner.raft.leader_id();
-            let answer = tokio::select! {
+            let response = tokio::select! {
                 () = self.inner.stop.cancelled() => {
                     return Err(SubmitError::Unavailable("this node is shutting down; use another node".into()));
                 }
-                answer = timeout_at(deadline, self.attempt(&request, deadline)) => answer,
+                response = timeout_at(deadline, self.attempt(&request, deadline)) => response,
             };
-            let why = match answer {
+            let why = match response {
                 Ok(Forwarded::Answered(Ok(outcome))) => return Ok(outcome),
                 Ok(Forwarded::Answered(Err(rejection))) => return Err(SubmitError::Rejected(rejection)),
                 Ok(Forwarded::DiskLow(low)) => return Err(SubmitError::DiskLow(low)),
@@ -169,9 +169,9 @@ impl Commands {
         request: Request,
         deadline: Instant,
     ) -> Result<Outcome, SubmitError> {
-        let answer = self.inner.queue.push(request, deadline, Some(term));
-        let answer = answer.map_err(|full| SubmitError::Overloaded(full.to_string()))?;
-        match timeout_at(deadline, answer).await {
+        let response = self.inner.queue.push(request, deadline, Some(term));
+        let response = response.map_err(|full| SubmitError::Overloaded(full.to_string()))?;
+        match timeout_at(deadline, response).await {
             Ok(Ok(Ok(decision))) => decision.map_err(SubmitError::from),
             Ok(Ok(Err(Undecided(why)))) => Err(SubmitError::Unavailable(why)),
             Ok(Err(_)) => Err(SubmitError::Unavailable(dropped().to_string())),
@@ -194,7 +194,7 @@ impl Commands {
         if raft.leader_id() == Some(raft.local().node_id) {
             let queued = queue.push(Arc::clone(request), deadline, None);
             return match queued {
-                Ok(answer) => Forwarded::from(Ok(answer.await.unwrap_or_else(|_| Err(dropped())))),
+                Ok(response) => Forwarded::from(Ok(response.await.unwrap_or_else(|_| Err(dropped())))),
                 Err(full) => Forwarded::from(Err(full)),
             };
         }
@@ -222,7 +222,7 @@ impl Commands {
                 Forwarded::Undecided("this node was just elected".into())
             }
             Some((id, member)) => tokio::select! {
-                answer = link.send(id, &member, request, deadline) => answer,
+                response = link.send(id, &member, request, deadline) => response,
                 // A hung leader closes no connection, so switch to its successor at once.
                 () = raft.other_leader_than(Some(id)) => Forwarded::Undecided(format!("{member} lost leadership")),
             },
@@ -264,6 +264,7 @@ pub fn how_to_repeat(id: &RequestId) -> String {
     }
 }
 
+/// The error for a command whose reply channel was dropped.
 fn dropped() -> Undecided {
     Undecided("the decider stopped".into())
 }

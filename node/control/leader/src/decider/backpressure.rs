@@ -1,6 +1,6 @@
 //! Keeps clients' commands from outrunning the work that they cause.
 //!
-//! A FAST create is answered before its sandbox starts, so callers alone do not bound the starts in progress. Those run on
+//! A FAST create gets its response before its sandbox starts, so callers alone do not bound the starts in progress. Those run on
 //! the API's threads, beside the agents' heartbeats. With an unbounded backlog there, healthy agents would become LOST.
 //!
 //! After each [`WINDOW`] of clients' work, an empty task joins the run queue of those threads. Clients' commands wait if
@@ -31,7 +31,7 @@ impl Backpressure {
     }
 
     /// Whether clients' commands must wait. Starts the next window if it is due.
-    pub(super) fn is_closed(&mut self) -> bool {
+    pub(super) fn check_closed(&mut self) -> bool {
         if self.admitted < WINDOW {
             return false;
         }

@@ -12,7 +12,7 @@ use super::{Answer, Refusal, Undecided};
 /// Responses that are held until the entry that they depend on is applied.
 #[derive(Default)]
 pub(super) struct Batch {
-    answers: Vec<(oneshot::Sender<Answer>, Result<Outcome, Refusal>)>,
+    responses: Vec<(oneshot::Sender<Answer>, Result<Outcome, Refusal>)>,
     /// The revision after the batch's entry. `None` if the batch has no entry and only awaits confirmation.
     revision: Option<Revision>,
     /// The `commit` spans of the traced commands.
@@ -25,30 +25,30 @@ pub(super) struct Batch {
 
 impl Batch {
     pub(super) fn push(&mut self, reply: oneshot::Sender<Answer>, decision: Result<Outcome, Refusal>) {
-        self.answers.push((reply, decision));
+        self.responses.push((reply, decision));
     }
 
-    /// Keeps `span` open until the batch is answered.
+    /// Keeps `span` open until the responses are sent.
     pub(super) fn trace(&mut self, span: Span) {
         self.spans.push(span);
     }
 
     /// The number of held responses.
     pub(super) fn len(&self) -> usize {
-        self.answers.len()
+        self.responses.len()
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        self.answers.is_empty()
+        self.responses.is_empty()
     }
 
-    pub(super) fn expects(&mut self, revision: Revision) {
+    pub(super) fn expect_revision(&mut self, revision: Revision) {
         self.revision = Some(revision);
     }
 
     /// Whether the result matches what the batch assumed.
-    pub(super) fn holds(&self, fate: &Result<Applied, Undecided>) -> bool {
-        match (fate, self.revision) {
+    pub(super) fn holds(&self, result: &Result<Applied, Undecided>) -> bool {
+        match (result, self.revision) {
             (Ok(Applied::Done { revision }), Some(expected)) => *revision == expected,
             (Ok(Applied::Internal), None) => true,
             _ => false,
@@ -56,16 +56,16 @@ impl Batch {
     }
 
     /// Sends the responses, or reports every command as undecided.
-    pub(super) fn answer(self, fate: &Result<Applied, Undecided>) {
-        let holds = self.holds(fate);
+    pub(super) fn respond(self, result: &Result<Applied, Undecided>) {
+        let holds = self.holds(result);
         for span in self.spans {
-            span.set_number("sandkeeper.batch.commands", self.answers.len() as u64);
+            span.set_number("sandkeeper.batch.commands", self.responses.len() as u64);
             if !holds {
                 span.fail("undecided");
             }
         }
-        let why = failure(fate);
-        for (reply, decision) in self.answers {
+        let why = failure(result);
+        for (reply, decision) in self.responses {
             // The caller may be gone. Its request id is remembered anyway.
             let _ = reply.send(if holds { Ok(decision) } else { Err(why.clone()) });
         }
@@ -73,8 +73,8 @@ impl Batch {
 }
 
 /// Why a batch is undecided, if its result does not hold.
-pub(super) fn failure(fate: &Result<Applied, Undecided>) -> Undecided {
-    match fate {
+pub(super) fn failure(result: &Result<Applied, Undecided>) -> Undecided {
+    match result {
         Err(why) => why.clone(),
         Ok(applied) => Undecided(format!("the entry was {applied}")),
     }

@@ -15,7 +15,7 @@ const DELAY: Duration = Duration::from_millis(2);
 const LONGEST_DELAY: Duration = Duration::from_millis(8);
 
 /// This many reports get an entry of their own.
-const MOST: usize = 64;
+const MAX_DELAYED: usize = 64;
 
 /// The delayed reports.
 #[derive(Default)]
@@ -26,7 +26,7 @@ pub(super) struct BatchingDelay {
 
 impl BatchingDelay {
     /// Notes that responses were sent. This does not extend the delay of reports that already wait.
-    pub(super) fn answered(&mut self, now: Instant, commit_time: Duration) {
+    pub(super) fn responded(&mut self, now: Instant, commit_time: Duration) {
         if self.reports.is_empty() {
             self.until = Some(now + commit_time.clamp(DELAY, LONGEST_DELAY));
         }
@@ -40,7 +40,7 @@ impl BatchingDelay {
     /// The commands to decide, in arrival order. `None` if the new ones are delayed too.
     pub(super) fn with(&mut self, commands: Vec<Queued>, now: Instant) -> Option<Vec<Queued>> {
         let waits = self.until.is_some_and(|until| now < until)
-            && self.reports.len() + commands.len() < MOST
+            && self.reports.len() + commands.len() < MAX_DELAYED
             && commands.iter().all(|queued| can_wait(&queued.request.command));
         self.reports.extend(commands);
         (!waits).then(|| self.take())
@@ -82,7 +82,7 @@ mod tests {
         for (id, state) in [(SandboxId::Strong(Uuid::nil()), RUNS), (FAST, ReportedState::Absent)] {
             let mut batching_delay = BatchingDelay::default();
             let now = Instant::now();
-            batching_delay.answered(now, Duration::ZERO);
+            batching_delay.responded(now, Duration::ZERO);
             assert!(batching_delay.with(report(FAST, RUNS).await, now).is_none());
             let all = batching_delay.with(report(id, state).await, now).unwrap();
             assert!(all.iter().map(|queued| can_wait(&queued.request.command)).eq([true, false]));
@@ -95,7 +95,7 @@ mod tests {
         for (commit_time, delay) in [(2 * DELAY, 2 * DELAY), (Duration::from_secs(1), LONGEST_DELAY)] {
             let mut batching_delay = BatchingDelay::default();
             let now = Instant::now();
-            batching_delay.answered(now, commit_time);
+            batching_delay.responded(now, commit_time);
             assert!(batching_delay.with(report(FAST, RUNS).await, now).is_none());
             assert_eq!(batching_delay.due(), Some(now + delay));
         }
@@ -106,13 +106,13 @@ mod tests {
         let mut batching_delay = BatchingDelay::default();
         let now = Instant::now();
         assert!(batching_delay.with(report(FAST, RUNS).await, now).is_some());
-        batching_delay.answered(now, Duration::ZERO);
+        batching_delay.responded(now, Duration::ZERO);
         assert!(batching_delay.with(report(FAST, RUNS).await, now + DELAY).is_some());
-        for _ in 1..MOST {
+        for _ in 1..MAX_DELAYED {
             assert!(batching_delay.with(report(FAST, RUNS).await, now).is_none());
         }
-        batching_delay.answered(now + DELAY / 2, Duration::ZERO);
+        batching_delay.responded(now + DELAY / 2, Duration::ZERO);
         assert_eq!(batching_delay.due(), Some(now + DELAY));
-        assert_eq!(batching_delay.with(report(FAST, RUNS).await, now).unwrap().len(), MOST);
+        assert_eq!(batching_delay.with(report(FAST, RUNS).await, now).unwrap().len(), MAX_DELAYED);
     }
 }

@@ -104,23 +104,21 @@ impl LeaderKnowledge {
 
     /// Replaces the images of an agent.
     pub fn set_images(&self, agent: &AgentId, reporter: ReporterId, images: Vec<String>) {
-        let mut all = self.images.write();
-        all.set(agent, reporter, images);
+        self.images.write().set(agent, reporter, images);
     }
 
     /// Forgets the images of an agent, unless a newer session has reported them.
     pub fn forget_images(&self, agent: &AgentId, reporter: ReporterId) {
-        let mut all = self.images.write();
-        all.forget(agent, reporter);
+        self.images.write().forget(agent, reporter);
     }
 
     /// Records what a starting sandbox waits for. `None` if it is not starting, or nothing is known.
     pub fn set_progress(&self, sandbox: &SandboxId, waits_for: Option<String>) {
         let mut progress = self.progress.write();
         match waits_for {
-            Some(waits_for) => drop(progress.insert(sandbox.clone(), waits_for)),
-            None => drop(progress.remove(sandbox)),
-        }
+            Some(waits_for) => progress.insert(sandbox.clone(), waits_for),
+            None => progress.remove(sandbox),
+        };
     }
 
     /// A snapshot for one batch.
@@ -143,6 +141,7 @@ impl LeaderKnowledge {
     }
 }
 
+/// A copy of [`LeaderKnowledge`] that stays the same during one batch.
 pub(crate) struct LeaderContext {
     images: Images,
     unknown: UnknownByAgent,

@@ -79,13 +79,13 @@ const LONGEST_STRETCH: Duration = Duration::from_millis(5);
 const BATCH_BYTES: usize = 256 * 1024;
 
 /// The minimum interval between checks for expiry and other time-based work.
-const HOUSEKEEPING: Duration = Duration::from_millis(200);
+const HOUSEKEEPING_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The most consecutive rounds per check while work remains. Each forgets up to 3,000 requests.
 const HOUSEKEEPING_ROUNDS: usize = 4;
 
 /// The error for commands that arrive while the decider stops.
-const ENDING: &str = "the decider of this node is stopping";
+const STOPPING: &str = "the decider of this node is stopping";
 
 /// The command was not decided, or its outcome is unknown. It may be retried with the same request id.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -165,19 +165,19 @@ pub async fn run(
         cluster_version: context.cluster_version,
         secured: context.secured,
         in_flight: FuturesOrdered::new(),
-        unanswered: 0,
+        commands_in_flight: 0,
         batching_delay: BatchingDelay::default(),
         // Delayed, so that callers are still served if housekeeping stops every decider.
-        next_housekeeping: Instant::now() + HOUSEKEEPING,
+        next_housekeeping: Instant::now() + HOUSEKEEPING_INTERVAL,
     };
     let ended = decider.serve(queue, &stop).await;
     for report in decider.batching_delay.take() {
-        report.give_up(ENDING);
+        report.give_up(STOPPING);
     }
     // Refuse new commands meanwhile, because entries in flight may take long to resolve.
     tokio::select! {
         () = decider.drain(ended.is_ok()) => {}
-        () = queue.refuse_all(ENDING) => {}
+        () = queue.refuse_all(STOPPING) => {}
     }
     discard(decider.working);
     match ended {
@@ -203,7 +203,7 @@ struct Decider {
     secured: bool,
     in_flight: FuturesOrdered<BoxFuture<'static, (Batch, Result<Applied, Undecided>)>>,
     /// Commands of the entries in flight.
-    unanswered: usize,
+    commands_in_flight: usize,
     batching_delay: BatchingDelay,
     next_housekeeping: Instant,
 }
@@ -226,16 +226,16 @@ impl Decider {
             tokio::select! {
                 biased;
                 () = stop.cancelled() => return Ok(()),
-                Some((batch, fate)) = self.in_flight.next(), if !self.in_flight.is_empty() => {
-                    self.unanswered -= batch.len();
-                    let good = batch.holds(&fate);
-                    if good && let Some((commit, decision)) = batch.commit_time.zip(batch.decision_time) {
-                        queue.timed(commit, decision);
+                Some((batch, result)) = self.in_flight.next(), if !self.in_flight.is_empty() => {
+                    self.commands_in_flight -= batch.len();
+                    let holds = batch.holds(&result);
+                    if holds && let Some((commit, decision)) = batch.commit_time.zip(batch.decision_time) {
+                        queue.record_timing(commit, decision);
                     }
                     let commit_time = batch.commit_time.unwrap_or_default();
-                    let failure = (!good).then(|| batch::failure(&fate));
-                    batch.answer(&fate);
-                    self.batching_delay.answered(Instant::now(), commit_time);
+                    let failure = (!holds).then(|| batch::failure(&result));
+                    batch.respond(&result);
+                    self.batching_delay.responded(Instant::now(), commit_time);
                     if let Some(why) = failure {
                         return Err(why);
                     }
@@ -246,9 +246,9 @@ impl Decider {
                         self.decide_own([const { Command::Housekeeping }; HOUSEKEEPING_ROUNDS]).await?;
                     }
                     // Scheduled from the end, so that slow housekeeping cannot starve commands.
-                    self.next_housekeeping = Instant::now() + HOUSEKEEPING;
+                    self.next_housekeeping = Instant::now() + HOUSEKEEPING_INTERVAL;
                 }
-                commands = queue.take(self.unanswered, MAX_BATCH, BATCH_BYTES), if may_propose => {
+                commands = queue.take(self.commands_in_flight, MAX_BATCH, BATCH_BYTES), if may_propose => {
                     let Some(commands) = commands else { return Ok(()) };
                     if let Some(commands) = self.batching_delay.with(commands, Instant::now()) {
                         self.decide(commands).await?;
@@ -265,14 +265,14 @@ impl Decider {
     /// Waits for the entries in flight, so that those that commit get a true response. Batches behind a failed entry depend on
     /// it and fail too, even if they are confirmed.
     async fn drain(&mut self, mut sound: bool) {
-        while let Some((batch, fate)) = self.in_flight.next().await {
-            sound = sound && batch.holds(&fate);
+        while let Some((batch, result)) = self.in_flight.next().await {
+            sound = sound && batch.holds(&result);
             let void = || {
                 Undecided(
                     "the response depends on an entry that was skipped or whose outcome is unknown".into(),
                 )
             };
-            batch.answer(&if sound { fate } else { Err(void()) });
+            batch.respond(&if sound { result } else { Err(void()) });
         }
     }
 
@@ -352,10 +352,14 @@ impl Decider {
                 let before = draft.len();
                 let span = spans::decide(&queued);
                 let decided = catch_unwind(AssertUnwindSafe(|| match &low {
-                    Some(low) if queued.request.command.is_new_work() => draft
-                        .decide_without_events(&queued.request, &mut context)
-                        .map_or_else(|| Err(Refusal::DiskLow(low.clone())), as_answer),
-                    _ => as_answer(draft.decide(&queued.request, &mut context)),
+                    // A duplicate or a rejection needs no disk space, so only new work with events is refused.
+                    Some(low) if queued.request.command.is_new_work() => {
+                        draft.decide_without_events(&queued.request, &mut context).map_or_else(
+                            || Err(Refusal::DiskLow(low.clone())),
+                            |decision| decision.map_err(Refusal::Rejected),
+                        )
+                    }
+                    _ => draft.decide(&queued.request, &mut context).map_err(Refusal::Rejected),
                 }));
                 let Ok(decision) = decided else {
                     return Err(panicked(queued, batch, commands));
@@ -389,30 +393,32 @@ impl Decider {
         if is_empty {
             if !batch.is_empty() {
                 let confirmed = self.consensus.confirm(self.term);
-                self.unanswered += batch.len();
+                self.commands_in_flight += batch.len();
                 // Queued after the entries in flight, on which these responses depend.
                 self.in_flight.push_back(Box::pin(async move {
-                    let fate = confirmed.await.map(|()| Applied::Internal);
-                    (batch, fate)
+                    let result = confirmed.await.map(|()| Applied::Internal);
+                    (batch, result)
                 }));
             }
             return Ok(());
         }
-        batch.expects(self.working.revision());
-        let fate = match self.consensus.propose(self.term, EntryData::new(entry)).await {
-            Ok(fate) => fate,
+        batch.expect_revision(self.working.revision());
+        let outcome = match self.consensus.propose(self.term, EntryData::new(entry)).await {
+            Ok(outcome) => outcome,
             Err(why) => {
-                batch.answer(&Err(why.clone()));
+                batch.respond(&Err(why.clone()));
                 return Err(why);
             }
         };
-        self.unanswered += batch.len();
+        self.commands_in_flight += batch.len();
         let metrics = Arc::clone(&self.metrics);
         let proposed = Instant::now();
         self.in_flight.push_back(Box::pin(async move {
-            let fate = fate.await;
-            metrics.commit_seconds.observe(batch.commit_time.insert(proposed.elapsed()).as_secs_f64());
-            (batch, fate)
+            let result = outcome.await;
+            let commit_time = proposed.elapsed();
+            batch.commit_time = Some(commit_time);
+            metrics.commit_seconds.observe(commit_time.as_secs_f64());
+            (batch, result)
         }));
         Ok(())
     }
@@ -426,11 +432,7 @@ fn panicked(culprit: Queued, others: Batch, not_begun: impl Iterator<Item = Queu
     error!(%actor, ?id, "bug: the decider panicked on a command; rejecting the command");
     let _ = culprit.reply.send(Ok(Err(Refusal::Panicked)));
     let void = Undecided("the decider panicked on another command".into());
-    others.answer(&Err(void.clone()));
+    others.respond(&Err(void.clone()));
     not_begun.for_each(|queued| queued.give_up(&void.0));
     void
-}
-
-fn as_answer(decision: Result<Outcome, Rejection>) -> Result<Outcome, Refusal> {
-    decision.map_err(Refusal::Rejected)
 }

@@ -34,13 +34,13 @@ pub const MAX_QUEUED_COMMANDS: usize = 8_192;
 pub const MAX_QUEUED_BYTES: usize = 16 * 1024 * 1024;
 
 /// Both limits are divided by this to get a reserve for terminations, which free capacity.
-const RESERVED: usize = 8;
+const RESERVE_DIVISOR: usize = 8;
 
 /// The most queued commands that are new work.
-pub const MAX_QUEUED_NEW_WORK: usize = MAX_QUEUED_COMMANDS - MAX_QUEUED_COMMANDS / RESERVED;
+pub const MAX_QUEUED_NEW_WORK: usize = MAX_QUEUED_COMMANDS - MAX_QUEUED_COMMANDS / RESERVE_DIVISOR;
 
 /// The part of the reserve that quiet namespaces may use when others have filled the queue.
-pub(crate) const QUIET_RESERVE: usize = MAX_QUEUED_COMMANDS / RESERVED / 2;
+pub(crate) const QUIET_RESERVE: usize = MAX_QUEUED_COMMANDS / RESERVE_DIVISOR / 2;
 
 /// The backlog up to which a namespace may use [`QUIET_RESERVE`], in creates.
 pub(crate) const QUIET_BACKLOG: usize = 16;
@@ -73,7 +73,7 @@ pub struct Queued {
 }
 
 impl Queued {
-    /// Answers that it was not decided, and why.
+    /// Responds that it was not decided, and why.
     pub(super) fn give_up(self, why: &str) {
         // The caller may be gone.
         let _ = self.reply.send(Err(Undecided(why.into())));
@@ -144,16 +144,18 @@ impl Waiting {
     fn take(
         &mut self,
         in_flight: usize,
-        most: usize,
-        most_bytes: usize,
+        max_commands: usize,
+        max_bytes: usize,
         is_saturated: bool,
     ) -> Result<Vec<Queued>, Wait> {
         self.wanted = None;
         let now = Instant::now();
         let limit = self.tenants.contention(now);
+        // While namespaces contend, one entry is in flight at a time.
         if limit.is_some() && in_flight > 0 {
             return Err(Wait::Commands);
         }
+        // A further entry is worth its fixed cost only with as many commands as are in flight.
         let least = in_flight.clamp(1, ENOUGH as usize);
         if self.available() < least {
             self.wanted = Some(least);
@@ -166,8 +168,8 @@ impl Waiting {
         }
         let mut taken = Vec::new();
         let mut bytes = 0;
-        while taken.len() < most
-            && bytes < most_bytes
+        while taken.len() < max_commands
+            && bytes < max_bytes
             && let Some(next) = self.pop(limit)
         {
             bytes += next.bytes;
@@ -217,39 +219,41 @@ impl QueueSender {
         let request = request.into();
         let bytes = weight_of(&request);
         let is_new_work = request.command.is_new_work();
-        let mut most = MAX_QUEUED_COMMANDS;
-        let mut most_bytes = MAX_QUEUED_BYTES;
+        let mut max_commands = MAX_QUEUED_COMMANDS;
+        let mut max_bytes = MAX_QUEUED_BYTES;
         if is_new_work {
-            most = MAX_QUEUED_NEW_WORK;
-            most_bytes = most_bytes - most_bytes / RESERVED;
+            max_commands = MAX_QUEUED_NEW_WORK;
+            max_bytes -= max_bytes / RESERVE_DIVISOR;
         }
         let user = request.actor.principal().filter(|principal| principal.role == Role::User);
         if user.is_some() {
-            // Even users' terminates stop below the limit for new work, which leaves room for operators.
-            most = most - most / 4;
-            most_bytes = most_bytes - most_bytes / 4;
+            // Even users' terminates stop below the limit for new work, which leaves capacity for operators.
+            max_commands -= max_commands / 4;
+            max_bytes -= max_bytes / 4;
         }
         let namespace =
             user.and_then(|user| user.namespace.as_ref()).filter(|_| !request.command.is_release());
         let share = namespace.map(|namespace| self.shares.take(namespace, bytes).ok_or(Full)).transpose()?;
         let tenant = tenant_of(&request).cloned();
         let work = work_of(&request.command, bytes);
-        let (reply, answer) = oneshot::channel();
+        let (reply, response) = oneshot::channel();
         let trace = Span::current().context();
         let is_internal = is_internal(&request);
 
         let mut waiting = self.waiting.lock();
         // Commands that are held back must not crowd out the reports that end their wait.
         let ahead = if is_internal { waiting.internal.len() } else { waiting.len() };
-        let fits = |most, most_bytes| ahead < most && waiting.bytes + bytes <= most_bytes;
+        let fits = |max_commands, max_bytes| ahead < max_commands && waiting.bytes + bytes <= max_bytes;
         let fits_reserve = |tenant| {
             waiting.tenants.backlog(tenant) < QUIET_BACKLOG as u64
                 && fits(
                     MAX_QUEUED_NEW_WORK + QUIET_RESERVE,
-                    MAX_QUEUED_BYTES - MAX_QUEUED_BYTES / RESERVED / 2,
+                    MAX_QUEUED_BYTES - MAX_QUEUED_BYTES / RESERVE_DIVISOR / 2,
                 )
         };
-        if self.wake.is_closed() || !(fits(most, most_bytes) || tenant.as_ref().is_some_and(fits_reserve)) {
+        if self.wake.is_closed()
+            || !(fits(max_commands, max_bytes) || tenant.as_ref().is_some_and(fits_reserve))
+        {
             return Err(Full);
         }
         waiting.bytes += bytes;
@@ -268,7 +272,7 @@ impl QueueSender {
             // A full channel wakes the decider too.
             let _ = self.wake.try_send(());
         }
-        Ok(answer)
+        Ok(response)
     }
 
     /// How many commands wait.
@@ -304,10 +308,10 @@ impl CommandQueue {
     pub(super) async fn take(
         &mut self,
         in_flight: usize,
-        most: usize,
-        most_bytes: usize,
+        max_commands: usize,
+        max_bytes: usize,
     ) -> Option<Vec<Queued>> {
-        let taken = self.take_with(true, in_flight, most, most_bytes).await?;
+        let taken = self.take_with(true, in_flight, max_commands, max_bytes).await?;
         if let Some(backpressure) = &mut self.backpressure {
             let of_clients = taken.iter().filter(|queued| !is_internal(&queued.request));
             backpressure.admit(of_clients.map(|queued| queued.work).sum());
@@ -319,19 +323,19 @@ impl CommandQueue {
         &mut self,
         is_paced: bool,
         in_flight: usize,
-        most: usize,
-        most_bytes: usize,
+        max_commands: usize,
+        max_bytes: usize,
     ) -> Option<Vec<Queued>> {
         // The queue may never be empty.
         tokio::task::coop::consume_budget().await;
         loop {
             let is_saturated = self.feeders.iter().any(is_saturated);
             let closed =
-                self.backpressure.as_mut().and_then(|gate| (is_paced && gate.is_closed()).then_some(gate));
+                self.backpressure.as_mut().and_then(|gate| (is_paced && gate.check_closed()).then_some(gate));
             let taken = {
                 let mut waiting = self.waiting.lock();
                 waiting.is_closed = closed.is_some();
-                waiting.take(in_flight, most, most_bytes, is_saturated)
+                waiting.take(in_flight, max_commands, max_bytes, is_saturated)
             };
             match taken {
                 Ok(taken) => return Some(taken),
@@ -346,11 +350,11 @@ impl CommandQueue {
     }
 
     /// Notes how long an entry took to commit, and each unit of its work to decide.
-    pub(super) fn timed(&self, commit: Duration, decision: Duration) {
-        self.waiting.lock().tenants.timed(commit, decision);
+    pub(super) fn record_timing(&self, commit: Duration, decision: Duration) {
+        self.waiting.lock().tenants.record_timing(commit, decision);
     }
 
-    /// While this node does not lead: answers every command that comes with `why`, until cancelled from outside.
+    /// While this node does not lead: responds to every command with `why`, until cancelled from outside.
     pub async fn refuse_all(&mut self, why: &str) {
         while let Some(commands) = self.take_with(false, 0, MAX_QUEUED_COMMANDS, MAX_QUEUED_BYTES).await {
             for command in commands {
@@ -525,9 +529,9 @@ mod tests {
     #[tokio::test]
     async fn a_dropped_queue_fails_its_commands() {
         let (sender, queue) = queue();
-        let answer = sender.push(create_in("a", client()), Instant::now(), None).unwrap();
+        let response = sender.push(create_in("a", client()), Instant::now(), None).unwrap();
         drop(queue);
-        assert!(answer.await.is_err());
+        assert!(response.await.is_err());
         assert_eq!(push(&sender, &create_in("a", client()), 1), 0);
     }
 }

@@ -15,7 +15,9 @@ pub(super) fn decide(queued: &Queued) -> Span {
 pub(super) fn commit(deciding: &Span, queued: &Queued, decision: &Result<Outcome, Refusal>) -> Span {
     let commit = Span::from_context(queued.trace).child(SpanKind::Internal, "commit");
     deciding.set("sandkeeper.decision", if decision.is_ok() { "accepted" } else { "rejected" });
-    if let (Ok(outcome), Some(context)) = (decision, commit.context()) {
+    if let Ok(outcome) = decision
+        && let Some(context) = commit.context()
+    {
         traces::set_outcome(deciding, outcome);
         traces::set_outcome(&commit, outcome);
         // Before the entry is proposed, because the applier may see it before the response is sent.

@@ -20,27 +20,27 @@ use super::{CommandQueue, Consensus, DeciderContext, Fate, Undecided, run};
 const PROPOSAL_DEADLINE: Duration = Duration::from_secs(30);
 
 /// How long a decider that restarts within a term waits for its predecessor's proposals.
-const BARRIER: Duration = Duration::from_secs(10);
+const BARRIER_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The delay before a decider restarts within a term, so that a persistent fault does not spin.
-const PAUSE: Duration = Duration::from_millis(50);
+const RESTART_DELAY: Duration = Duration::from_millis(50);
 
 /// Runs deciders until it is stopped.
 #[inline(never)]
 pub fn supervise(
     raft: RaftNode,
     queue: CommandQueue,
-    around: DeciderContext,
+    context: DeciderContext,
     stop: CancellationToken,
 ) -> BoxFuture<'static, ()> {
     // Boxed, so that it is compiled in this crate, at this crate's level of optimization.
-    Box::pin(decide_in_each_term(raft, queue, around, stop))
+    Box::pin(decide_in_each_term(raft, queue, context, stop))
 }
 
 async fn decide_in_each_term(
     raft: RaftNode,
     mut queue: CommandQueue,
-    around: DeciderContext,
+    context: DeciderContext,
     stop: CancellationToken,
 ) {
     let mut leads = raft.leadership();
@@ -64,9 +64,10 @@ async fn decide_in_each_term(
         // new decider would work on stale state.
         let last = raft.status().last_log_index.unwrap_or(0);
         // The first decider of a term has no predecessor, and a quorum has just stored the term's first entry.
-        let is_first = started_in.replace(term) != Some(term);
+        let is_first = started_in != Some(term);
+        started_in = Some(term);
         let barrier = async {
-            let deadline = Instant::now() + BARRIER;
+            let deadline = Instant::now() + BARRIER_TIMEOUT;
             let view = if is_first || planted(Bug::BaseRevisionIgnored) {
                 raft.replica().view()
             } else {
@@ -74,7 +75,7 @@ async fn decide_in_each_term(
                 raft.read_index(deadline).await.ok()?
             };
             // Decisions never depend on a single machine's clock.
-            let clock = around.clocks.of(term, view.state.last_time());
+            let clock = context.clocks.of(term, view.state.last_time());
             timeout_at(deadline, clock.agreed()).await.ok()?;
             Some(view.state.clone())
         };
@@ -86,19 +87,19 @@ async fn decide_in_each_term(
         let Some(state) = state else {
             mark(Mark::LeaderWithoutQuorum);
             warn!(term, "elected, but no quorum has confirmed the leadership or agreed on the time");
-            sleep(PAUSE).await;
+            sleep(RESTART_DELAY).await;
             continue;
         };
         let ends = stop.child_token();
         let deposed = depose(leads.clone(), leadership, ends.clone());
         let consensus: Arc<dyn Consensus> = Arc::new(raft.clone());
-        let decider = Box::pin(run(term, state, &mut queue, consensus, around.clone(), ends));
+        let decider = Box::pin(run(term, state, &mut queue, consensus, context.clone(), ends));
         tokio::select! {
             () = decider => {}
             () = deposed => {}
         }
         // Stop waiting if leadership is lost: queued commands belong to the next leader.
-        let _ = timeout(PAUSE, leads.wait_for(|now| *now != leadership)).await;
+        let _ = timeout(RESTART_DELAY, leads.wait_for(|now| *now != leadership)).await;
     }
 }
 
@@ -120,9 +121,9 @@ impl Consensus for RaftNode {
             let proposal =
                 Self::propose(self, term, entry).await.map_err(|error| Undecided(error.to_string()))?;
             let deadline = Instant::now() + PROPOSAL_DEADLINE;
-            let fate =
+            let outcome =
                 async move { proposal.outcome(deadline).await.map_err(|error| Undecided(error.to_string())) };
-            Ok(fate.boxed())
+            Ok(outcome.boxed())
         }
         .boxed()
     }

@@ -38,16 +38,16 @@ struct Scripted {
 impl Consensus for Scripted {
     fn propose(&self, term: u64, entry: EntryData) -> BoxFuture<'_, Result<Fate, Undecided>> {
         assert_eq!(term, TERM);
-        let (answer, fate) = oneshot::channel();
-        self.proposals.lock().push_back((entry.entry().unwrap(), answer));
+        let (response, fate) = oneshot::channel();
+        self.proposals.lock().push_back((entry.entry().unwrap(), response));
         let fate = fate.map(|fate| fate.unwrap_or_else(|_| Err(Undecided("gone".into()))));
         async move { Ok(fate.boxed()) }.boxed()
     }
 
     fn confirm(&self, term: u64) -> BoxFuture<'static, Result<(), Undecided>> {
         assert_eq!(term, TERM);
-        let (answer, confirmed) = oneshot::channel();
-        self.confirmations.lock().push_back(answer);
+        let (response, confirmed) = oneshot::channel();
+        self.confirmations.lock().push_back(response);
         async move { confirmed.await.unwrap_or_else(|_| Err(Undecided("gone".into()))) }.boxed()
     }
 
@@ -152,11 +152,11 @@ fn done(entry: &Entry) -> Applied {
 #[tokio::test]
 async fn a_create_is_answered_when_its_entry_is_applied_and_not_before() {
     let bench = Bench::new(4);
-    let mut answer = bench.push(create("web", "r1"));
+    let mut response = bench.push(create("web", "r1"));
     let (entry, fate) = bench.proposal().await;
-    assert!(answer.try_recv().is_err(), "nothing is acknowledged before it is applied");
+    assert!(response.try_recv().is_err(), "nothing is acknowledged before it is applied");
     fate.send(Ok(done(&entry))).unwrap();
-    let outcome = answer.await.unwrap().unwrap().unwrap();
+    let outcome = response.await.unwrap().unwrap().unwrap();
     assert!(matches!(outcome, Outcome::Sandbox { duplicate: false, .. }));
     bench.stop.cancel();
     bench.decider.await.unwrap();
@@ -174,20 +174,20 @@ async fn commands_that_wait_share_an_entry_and_the_next_is_decided_while_it_comm
     fate.send(Ok(done(&entry))).unwrap();
     next_fate.send(Ok(done(&next))).unwrap();
     assert!(first.await.unwrap().unwrap().is_ok());
-    for answer in rest {
-        assert!(answer.await.unwrap().unwrap().is_ok());
+    for response in rest {
+        assert!(response.await.unwrap().unwrap().is_ok());
     }
 }
 
 #[tokio::test]
 async fn an_extra_entry_needs_as_many_commands_as_are_in_flight() {
     let bench = Bench::new(8);
-    let mut answers = vec![bench.push(create("a", "a"))];
+    let mut responses = vec![bench.push(create("a", "a"))];
     let (first, first_fate) = bench.proposal().await;
-    answers.extend(["b", "c", "d"].map(|name| bench.push(create(name, name))));
+    responses.extend(["b", "c", "d"].map(|name| bench.push(create(name, name))));
     let (second, second_fate) = bench.proposal().await;
     assert_eq!(second.events.len(), 6);
-    answers.push(bench.push(create("e", "e")));
+    responses.push(bench.push(create("e", "e")));
     for _ in 0..100 {
         tokio::task::yield_now().await;
     }
@@ -196,8 +196,8 @@ async fn an_extra_entry_needs_as_many_commands_as_are_in_flight() {
     second_fate.send(Ok(done(&second))).unwrap();
     let (third, third_fate) = bench.proposal().await;
     third_fate.send(Ok(done(&third))).unwrap();
-    for answer in answers {
-        assert!(answer.await.unwrap().unwrap().is_ok());
+    for response in responses {
+        assert!(response.await.unwrap().unwrap().is_ok());
     }
 }
 
@@ -256,7 +256,7 @@ async fn a_confirmed_leader_refuses_and_repeats_its_first_answer() {
     let Outcome::Sandbox { sandbox, .. } = first.await.unwrap().unwrap().unwrap() else {
         panic!("no sandbox")
     };
-    let answers =
+    let responses =
         [bench.push(create("web", "r1")), bench.push(create("web", "r2")), bench.push(create("db", "r3"))];
     let confirmed = tokio::spawn({
         let consensus = Arc::clone(&bench.consensus);
@@ -270,7 +270,7 @@ async fn a_confirmed_leader_refuses_and_repeats_its_first_answer() {
             }
         }
     });
-    let [again, taken, full] = answers;
+    let [again, taken, full] = responses;
     let again = again.await.unwrap().unwrap().unwrap();
     assert!(
         matches!(again, Outcome::Sandbox { sandbox: same, duplicate: true, .. } if same.id == sandbox.id)
@@ -283,8 +283,8 @@ async fn a_confirmed_leader_refuses_and_repeats_its_first_answer() {
 #[tokio::test(start_paused = true)]
 async fn a_command_past_its_deadline_is_dropped_undecided() {
     let bench = Bench::new(4);
-    let answer = bench.queue.push(create("web", "r1"), Instant::now(), None).unwrap();
-    assert!(answer.await.unwrap().is_err());
+    let response = bench.queue.push(create("web", "r1"), Instant::now(), None).unwrap();
+    assert!(response.await.unwrap().is_err());
     assert!(bench.consensus.proposals.lock().is_empty());
 }
 
@@ -364,13 +364,13 @@ async fn a_low_disk_refuses_only_new_work() {
     let invalid = bench.push(invalid);
     let missing = bench.push(commands(Command::TerminateSandbox { target, grace: None }));
     let mut refusals = Vec::new();
-    for mut answer in [new, invalid, missing] {
+    for mut response in [new, invalid, missing] {
         // They are decided one by one or together.
         let answered = eventually("a response", || {
             if let Some(confirmation) = bench.consensus.confirmations.lock().pop_front() {
                 confirmation.send(Ok(())).unwrap();
             }
-            ready(answer.try_recv().ok())
+            ready(response.try_recv().ok())
         });
         refusals.push(answered.await.unwrap().unwrap_err());
     }
@@ -406,8 +406,8 @@ fn decided(state: State, time: Timestamp, request: &Request) -> State {
 async fn a_command_that_panics_is_refused_and_the_others_are_retried() {
     let bench = Bench::on(at_the_end_of_time(fleet(2)), 0);
     let (culprit, behind) = (bench.push(create("culprit", "r1")), bench.push(create("behind", "r2")));
-    let answers = async { (culprit.await.unwrap(), behind.await.unwrap(), bench.decider.await) };
-    let (culprit, behind, ended) = timeout(Duration::from_secs(10), answers).await.unwrap();
+    let responses = async { (culprit.await.unwrap(), behind.await.unwrap(), bench.decider.await) };
+    let (culprit, behind, ended) = timeout(Duration::from_secs(10), responses).await.unwrap();
     assert_eq!(culprit, Ok(Err(Refusal::Panicked)));
     assert!(behind.is_err(), "{behind:?}");
     assert!(ended.is_ok() && bench.consensus.proposals.lock().is_empty());

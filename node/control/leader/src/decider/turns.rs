@@ -30,8 +30,14 @@ pub(super) struct Turns<T> {
     /// The latest end of any item.
     end: u64,
     arrivals: u64,
-    /// The fastest commit, and a moving average of the time to decide one unit of work.
-    timing: Option<(Duration, Duration)>,
+    timing: Option<Timing>,
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+struct Timing {
+    fastest_commit: Duration,
+    /// A moving average of the time to decide one unit of work.
+    decision: Duration,
 }
 
 #[derive(Debug)]
@@ -99,16 +105,19 @@ impl<T> Turns<T> {
     }
 
     /// Notes how long an entry took to commit, and each unit of its work to decide.
-    pub(super) fn timed(&mut self, commit: Duration, decision: Duration) {
-        let (fastest, average) = self.timing.unwrap_or((commit, decision));
-        self.timing = Some((fastest.min(commit), (average * 7 + decision) / 8));
+    pub(super) fn record_timing(&mut self, commit: Duration, decision: Duration) {
+        let before = self.timing.unwrap_or(Timing { fastest_commit: commit, decision });
+        self.timing = Some(Timing {
+            fastest_commit: before.fastest_commit.min(commit),
+            decision: (before.decision * 7 + decision) / 8,
+        });
     }
 
     /// The work that costs as much time as a commit, so that slow disks and networks get larger turns. It uses the fastest
     /// commit, because slower ones include the load, which larger turns would raise further.
     fn turn(&self) -> u64 {
-        let (commit, decision) = self.timing.unwrap_or_default();
-        let work = commit.as_nanos().checked_div((decision * COST_PER_DECISION).as_nanos());
+        let Timing { fastest_commit, decision } = self.timing.unwrap_or_default();
+        let work = fastest_commit.as_nanos().checked_div((decision * COST_PER_DECISION).as_nanos());
         MIN_TURN.max(work.unwrap_or(0) as u64)
     }
 }
@@ -171,7 +180,7 @@ mod tests {
         for (commit, decision, turn) in
             [(16, 10, 200), (4, 10, 50), (900, 10, 50), (4, 90, 25), (0, 10, MIN_TURN)]
         {
-            turns.timed(Duration::from_millis(commit), Duration::from_micros(decision));
+            turns.record_timing(Duration::from_millis(commit), Duration::from_micros(decision));
             assert_eq!(turns.turn(), turn);
         }
     }

@@ -9,6 +9,9 @@ use sandkeeper_statemachine::{
 /// A large command counts as one create for this many bytes.
 const BYTES_PER_WORK: usize = 4 * 1024;
 
+/// What a command, or one create of a batch, counts besides its strings.
+const FIXED_BYTES: usize = 256;
+
 /// The work of a command of `bytes`, in creates. At least 1.
 pub(super) fn work_of(command: &Command, bytes: usize) -> u64 {
     let creates = if let Command::CreateSandboxes(creates) = command { creates.len() } else { 1 };
@@ -19,7 +22,9 @@ pub(super) fn work_of(command: &Command, bytes: usize) -> u64 {
 pub(super) fn weight_of(request: &Request) -> usize {
     let text = match &request.command {
         Command::CreateSandbox(create) | Command::CreateInStream { create, .. } => size_of_create(create),
-        Command::CreateSandboxes(creates) => creates.iter().map(|create| size_of_create(create) + 256).sum(),
+        Command::CreateSandboxes(creates) => {
+            creates.iter().map(|create| size_of_create(create) + FIXED_BYTES).sum()
+        }
         Command::UpdateSandbox { update, .. } => {
             let envs = update.envs.as_deref().map_or(0, |envs| {
                 size_of_texts(&envs.set)
@@ -57,7 +62,7 @@ pub(super) fn weight_of(request: &Request) -> usize {
         Command::Access(_) => MAX_SSH_COMMENT_BYTES,
         _ => 0,
     };
-    text + 256
+    text + FIXED_BYTES
 }
 
 fn size_of_create(create: &CreateSandbox) -> usize {

@@ -3,11 +3,9 @@
 use sandkeeper_pki::InterceptionAuthority;
 use sandkeeper_statemachine::{EgressAuthority, Label, Secret};
 
-use super::Secrets;
-use super::keys::{Keys, OpenError};
+use super::keys::Keys;
+use super::{DecryptError, NO_NAMESPACE, Secrets};
 
-/// No sandbox has this namespace, so the key cannot be opened as one of its variables.
-const NO_NAMESPACE: &str = "";
 pub(super) const AUTHORITY: &str = "egress authority";
 
 /// The name of a variable cannot contain '=', so neither can be opened as the other.
@@ -28,10 +26,9 @@ impl Keys {
 
 impl Secrets {
     /// The value of a named secret, or why it cannot be decrypted.
-    pub(crate) fn open_named(&self, secret: &Secret) -> Result<String, String> {
-        let opened =
-            self.open_or_explain(secret.namespace.as_str(), &qualified(&secret.name), &secret.sealed);
-        opened.map_err(|why| format!("cannot decrypt the secret {}: {why}", secret.name))
+    pub(crate) fn open_named(&self, secret: &Secret) -> Result<String, DecryptError> {
+        let what = format!("the secret {}", secret.name);
+        self.decrypt(&what, secret.namespace.as_str(), &qualified(&secret.name), &secret.sealed)
     }
 
     /// Generates an authority in its stored form.
@@ -51,30 +48,14 @@ impl Secrets {
     }
 
     /// The authority, or why it cannot be decrypted.
-    pub(crate) fn open_authority(&self, stored: &EgressAuthority) -> Result<InterceptionAuthority, String> {
-        let key = self.open_or_explain(NO_NAMESPACE, AUTHORITY, &stored.sealed_key);
-        key.and_then(|key| {
-            InterceptionAuthority::from_pem(&stored.certificate, &key).map_err(|error| error.to_string())
-        })
-        .map_err(|why| format!("cannot decrypt the egress authority: {why}"))
-    }
-
-    pub(super) fn open_or_explain(
+    pub(crate) fn open_authority(
         &self,
-        namespace: &str,
-        name: &str,
-        sealed: &str,
-    ) -> Result<String, String> {
-        let key = match self.keys().map(|keys| keys.open(namespace, name, sealed)) {
-            Some(Ok(value)) => return Ok(value),
-            Some(Err(OpenError::Invalid)) => return Err("it is damaged".to_owned()),
-            Some(Err(OpenError::UnknownKey(id))) => format!("the key {id}"),
-            None => "its key".to_owned(),
-        };
-        Err(format!(
-            "control node {} lacks {key}; add it to the secrets key file of every control node",
-            self.node
-        ))
+        stored: &EgressAuthority,
+    ) -> Result<InterceptionAuthority, DecryptError> {
+        let what = "the egress authority";
+        let key = self.decrypt(what, NO_NAMESPACE, AUTHORITY, &stored.sealed_key)?;
+        InterceptionAuthority::from_pem(&stored.certificate, &key)
+            .map_err(|error| DecryptError::new(what, error))
     }
 }
 
@@ -97,7 +78,7 @@ mod tests {
         let resealed = Secrets::with_keys(&[2, 1]).reseal_authority(&stored).unwrap();
         let rotated = Secrets::with_keys(&[2]);
         rotated.open_authority(&resealed).unwrap().issue("api.test").unwrap();
-        assert!(rotated.open_authority(&stored).err().unwrap().contains("n1 lacks the key"));
+        assert!(rotated.open_authority(&stored).err().unwrap().to_string().contains("n1 lacks the key"));
         assert!(Secrets::with_keys(&[]).new_authority().unwrap_err().contains("no secrets key"));
     }
 }

@@ -3,7 +3,7 @@
 use sandkeeper_pki::{CertificateInfo, Error, escrow, split_certificates};
 use sandkeeper_statemachine::{EscrowedKey, Protection, ProtectionChange};
 
-use super::Keys;
+use super::{Keys, KeysError};
 
 /// A key file has at most this many of its keys escrowed, from its top. Each is stored once for up to three roots.
 const MAX_KEYS: usize = sandkeeper_statemachine::MAX_ESCROWED_KEYS / 4;
@@ -42,12 +42,17 @@ pub fn deposit(
     Ok(own_pem.map(|own_root| ProtectionChange::Escrowed { own_root, roots, current_key, keys: missing }))
 }
 
+/// TEMPORARY
+pub fn withdraw(file: &str, protection: &Protection, root_keys: &[String]) -> Result<String, String> {
+    Ok(withdraw_keys(file, protection, root_keys)?)
+}
+
 /// The text of a key file with the keys of `file`, and those of a backup that one of `root_keys` opens. The key that
 /// encrypted at the time of the backup comes first.
 ///
 /// # Errors
 /// If `file` is not a key file.
-pub fn withdraw(file: &str, protection: &Protection, root_keys: &[String]) -> Result<String, String> {
+pub fn withdraw_keys(file: &str, protection: &Protection, root_keys: &[String]) -> Result<String, KeysError> {
     let open = |key: &EscrowedKey| root_keys.iter().find_map(|root| escrow::open(root, &key.sealed).ok());
     let opened: Vec<String> = protection.escrowed_keys.iter().rev().filter_map(open).collect();
     let all: Keys = format!("{file}\n{}", opened.join("\n")).parse()?;
@@ -80,13 +85,13 @@ mod tests {
         let [old, new] = [(); 2].map(|()| Authority::generate("prod").unwrap());
         let protection = deposited(Protection::default(), &first, &old);
         let protection = deposited(protection, &second, &new);
-        assert_eq!(withdraw(&first, &protection, &[old.key_pem()]).unwrap(), format!("{second}{first}"));
+        assert_eq!(withdraw_keys(&first, &protection, &[old.key_pem()]).unwrap(), format!("{second}{first}"));
 
         let protection = protection.after(&ProtectionChange::KeysSaved(new.certificate_pem().to_owned()));
         let protection = deposited(protection, &third, &new);
-        assert_eq!(withdraw(&first, &protection, &[old.key_pem()]).unwrap(), first);
+        assert_eq!(withdraw_keys(&first, &protection, &[old.key_pem()]).unwrap(), first);
         assert_eq!(
-            withdraw(&first, &protection, &[new.key_pem()]).unwrap(),
+            withdraw_keys(&first, &protection, &[new.key_pem()]).unwrap(),
             format!("{third}{first}{second}")
         );
     }

@@ -4,18 +4,15 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use sandkeeper_statemachine::SshHostKey;
 
-use super::Secrets;
-use super::keys::OpenError;
+use super::{DAMAGED, DecryptError, NO_NAMESPACE, Secrets};
 
-/// No sandbox has this namespace, so the seed cannot be opened as one of its variables.
-const NAMESPACE: &str = "";
 pub(super) const NAME: &str = "ssh host key";
 
 impl Secrets {
     /// The seed in its stored form: encrypted if this node has a key.
     pub fn seal_host_key(&self, seed: [u8; 32]) -> SshHostKey {
         self.keys().map_or(SshHostKey::Plain(seed), |keys| {
-            SshHostKey::Sealed(keys.seal(NAMESPACE, "", NAME, &STANDARD.encode(seed)))
+            SshHostKey::Sealed(keys.seal(NO_NAMESPACE, "", NAME, &STANDARD.encode(seed)))
         })
     }
 
@@ -31,19 +28,10 @@ impl Secrets {
             SshHostKey::Plain(seed) => return Ok(*seed),
             SshHostKey::Sealed(sealed) => sealed,
         };
-        let lacks = |key: &str| {
-            format!(
-                "cannot decrypt the SSH host key: control node {} lacks {key}; add it to the secrets key file of every \
-                 control node",
-                self.node
-            )
-        };
-        let opened = match self.keys().ok_or_else(|| lacks("its key"))?.open(NAMESPACE, NAME, sealed) {
-            Err(OpenError::UnknownKey(id)) => return Err(lacks(&format!("the key {id}"))),
-            opened => opened.ok(),
-        };
-        let seed = opened.and_then(|text| STANDARD.decode(text).ok()?.try_into().ok());
-        seed.ok_or_else(|| "cannot decrypt the SSH host key: it is damaged".to_owned())
+        let what = "the SSH host key";
+        let text = self.decrypt(what, NO_NAMESPACE, NAME, sealed).map_err(|error| error.to_string())?;
+        let seed = STANDARD.decode(text).ok().and_then(|bytes| bytes.try_into().ok());
+        seed.ok_or_else(|| DecryptError::new(what, DAMAGED).to_string())
     }
 }
 

@@ -45,19 +45,34 @@ pub(super) enum OpenError {
     Invalid,
 }
 
-impl FromStr for Keys {
-    type Err = String;
+/// Why a text is not a key file. It never quotes the text.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum KeysError {
+    #[error("it contains no key")]
+    Empty,
+    #[error("line {0} is not {KEY_BYTES} bytes in base64")]
+    Line(usize),
+}
 
-    /// Parses a key file. An error never quotes the file.
-    fn from_str(text: &str) -> Result<Self, String> {
+impl From<KeysError> for String {
+    fn from(error: KeysError) -> Self {
+        error.to_string()
+    }
+}
+
+impl FromStr for Keys {
+    type Err = KeysError;
+
+    /// Parses a key file.
+    fn from_str(text: &str) -> Result<Self, KeysError> {
         let lines = text.trim_start_matches('\u{feff}').lines().map(str::trim).zip(1..);
         let mut keys =
             lines.filter(|(line, _)| !line.is_empty() && !line.starts_with('#')).map(|(line, number)| {
                 let bytes = STANDARD.decode(line).ok().filter(|bytes| bytes.len() == KEY_BYTES);
                 let key = bytes.map(|bytes| Key::derive(&bytes));
-                key.ok_or_else(|| format!("line {number} is not {KEY_BYTES} bytes in base64"))
+                key.ok_or(KeysError::Line(number))
             });
-        let first = keys.next().ok_or("it contains no key")??;
+        let first = keys.next().ok_or(KeysError::Empty)??;
         Ok(Self { first, older: keys.collect::<Result<_, _>>()? })
     }
 }
@@ -114,9 +129,7 @@ impl Key {
         let root = hmac::Key::new(HMAC_SHA256, bytes);
         let derive = |purpose: &str| hmac::sign(&root, purpose.as_bytes());
         Self {
-            id: derive("sandkeeper secrets id").as_ref()[..ID_BYTES]
-                .iter()
-                .fold(String::new(), |id, byte| format!("{id}{byte:02x}")),
+            id: hex::encode(&derive("sandkeeper secrets id").as_ref()[..ID_BYTES]),
             line: STANDARD.encode(bytes),
             salts: hmac::Key::new(HMAC_SHA256, derive("sandkeeper secrets salt").as_ref()),
             messages: hmac::Key::new(HMAC_SHA256, derive("sandkeeper secrets message").as_ref()),
@@ -142,7 +155,7 @@ pub fn key_id_of(sealed: &str) -> Option<&str> {
 }
 
 /// The key id and the payload of sealed text.
-pub(super) fn split(sealed: &str) -> Option<(&str, &str)> {
+fn split(sealed: &str) -> Option<(&str, &str)> {
     let parts = sealed.strip_prefix(VERSION)?.strip_prefix('.')?.split_once('.');
     parts.filter(|(id, _)| id.len() == 2 * ID_BYTES)
 }
@@ -221,7 +234,7 @@ mod tests {
 
     #[test]
     fn an_invalid_file_is_reported_by_line() {
-        let error = |text: &str| text.parse::<Keys>().err().unwrap();
+        let error = |text: &str| text.parse::<Keys>().err().unwrap().to_string();
         assert_eq!(error("# none\n\n"), "it contains no key");
         let text = format!("{}\n\n{}\n", STANDARD.encode([1; 32]), STANDARD.encode([1; 31]));
         assert_eq!(error(&text), "line 3 is not 32 bytes in base64");

@@ -6,8 +6,8 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use sandkeeper_proto::v1;
 use sandkeeper_statemachine::SavedMemory;
 
-use super::Secrets;
 use super::keys::is_sealed;
+use super::{DecryptError, Secrets};
 
 /// A fork may be in another namespace, so these keys are bound to none. No variable has this name.
 pub(super) const NAME: &str = "=memory";
@@ -27,19 +27,20 @@ impl Secrets {
     }
 
     /// What an agent needs to restore the memory. The error is the reason why the sandbox cannot start.
-    pub(crate) fn open_memory(&self, memory: &SavedMemory) -> Result<v1::SavedMemory, String> {
+    pub(crate) fn open_memory(&self, memory: &SavedMemory) -> Result<v1::SavedMemory, DecryptError> {
         let text = if is_sealed(&memory.key) {
             self.keys().and_then(|keys| keys.open("", NAME, &memory.key).ok())
         } else {
             Some(memory.key.clone())
         };
         let key = text.and_then(|text| URL_SAFE_NO_PAD.decode(text).ok()).ok_or_else(|| {
-            format!(
-                "cannot decrypt its saved memory: control node {} lacks the secrets key that it was saved under; add that key \
+            let why = format!(
+"control node {} lacks the secrets key that it was saved under; add that key \
                  to every control node and run `sandkeeper resume`, or discard the memory with `sandkeeper start --cold`",
                 self.node
-            )
-        })?;
+);
+DecryptError::new("its saved memory", why)
+})?;
         Ok(v1::SavedMemory { machine: memory.machine.to_string(), key })
     }
 }

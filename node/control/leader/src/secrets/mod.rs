@@ -11,6 +11,7 @@ mod rotation;
 mod signing_key;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Display;
 use std::fs::File;
 use std::io::{self, ErrorKind, Read};
 use std::path::{Path, PathBuf};
@@ -29,13 +30,17 @@ use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
 use self::keys::OpenError;
-pub use self::keys::{Keys, is_sealed, key_id_of};
+pub use self::keys::{Keys, KeysError, is_sealed, key_id_of};
 pub use self::rotation::BUILD_SECRETS;
 
 /// How often the key file is read again.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
 /// The largest key file, which holds more than a thousand keys.
 const MAX_FILE_BYTES: u64 = 64 * 1024;
+
+/// The namespace of the cluster's own keys. No sandbox has it, so they cannot be opened as its variables.
+const NO_NAMESPACE: &str = "";
+const DAMAGED: &str = "it is damaged";
 
 /// The secrets key file is unreadable or invalid.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
@@ -47,6 +52,20 @@ pub struct KeyFileError {
     path: PathBuf,
     reason: String,
     is_missing: bool,
+}
+
+/// This node cannot decrypt a stored value.
+#[derive(Debug, thiserror::Error)]
+#[error("cannot decrypt {what}: {why}")]
+pub(crate) struct DecryptError {
+    what: String,
+    why: String,
+}
+
+impl DecryptError {
+    fn new(what: impl Into<String>, why: impl Display) -> Self {
+        Self { what: what.into(), why: why.to_string() }
+    }
 }
 
 /// This node's current keys, if it has any. Cheap to clone.
@@ -109,7 +128,7 @@ impl Secrets {
         let owned = path.clone();
         let text = try_blocking(move || read(&owned)).await.map_err(io::Error::other).flatten();
         let text = text.map_err(|cause| error(cause.to_string(), cause.kind() == ErrorKind::NotFound))?;
-        let keys: Keys = text.parse().map_err(|reason| error(reason, false))?;
+        let keys: Keys = text.parse().map_err(|cause: KeysError| error(cause.to_string(), false))?;
         if self.keys().is_none_or(|current| !current.ids().eq(keys.ids())) {
             info!(ids = %keys.ids().collect::<Vec<_>>().join(","), "loaded the secrets keys");
             *self.keys.write() = Some(Arc::new(keys));
@@ -129,6 +148,20 @@ impl Secrets {
     /// Decrypts one secret. None: this node lacks its key, or it is damaged.
     pub fn open(&self, namespace: &str, name: &str, sealed: &str) -> Option<String> {
         self.keys()?.open(namespace, name, sealed).ok()
+    }
+
+    /// Decrypts one value. `what` names it in the error.
+    fn decrypt(&self, what: &str, namespace: &str, name: &str, sealed: &str) -> Result<String, DecryptError> {
+        let key = match self.keys().map(|keys| keys.open(namespace, name, sealed)) {
+            Some(Ok(value)) => return Ok(value),
+            Some(Err(OpenError::Invalid)) => return Err(DecryptError::new(what, DAMAGED)),
+            Some(Err(OpenError::UnknownKey(id))) => format!("the key {id}"),
+            None => "its key".to_owned(),
+        };
+        let node = &self.node;
+        let why =
+            format!("control node {node} lacks {key}; add it to the secrets key file of every control node");
+        Err(DecryptError::new(what, why))
     }
 
     /// Decrypts all secrets of a sandbox. The error is the reason why it cannot start.
@@ -173,7 +206,8 @@ impl Secrets {
 
 fn read(path: &Path) -> io::Result<String> {
     let mut text = String::new();
-    if File::open(path)?.take(MAX_FILE_BYTES + 1).read_to_string(&mut text)? as u64 > MAX_FILE_BYTES {
+    let length = File::open(path)?.take(MAX_FILE_BYTES + 1).read_to_string(&mut text)?;
+    if length as u64 > MAX_FILE_BYTES {
         return Err(io::Error::other(format!("it has more than {MAX_FILE_BYTES} bytes")));
     }
     Ok(text)

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use sandkeeper_proto::v1;
 use sandkeeper_statemachine::{Purpose, Reencryption, SealedRecord, SealedValue, State};
 
-use super::keys::{Keys, split};
+use super::keys::{Keys, key_id_of};
 use super::{egress, host_key, memory_keys, signing_key};
 
 /// The name under which a build's secrets are encrypted.
@@ -29,7 +29,7 @@ impl Keys {
         };
         let mut keys: BTreeMap<_, _> = self.ids().map(|id| (id.to_owned(), unused(id))).collect();
         for record in state.sealed_records() {
-            for (id, _) in state.sealed_values(&record).into_iter().filter_map(|(_, text)| split(text)) {
+            for id in state.sealed_values(&record).into_iter().filter_map(|(_, text)| key_id_of(text)) {
                 let key = keys.entry(id.to_owned()).or_insert_with(|| unused(id));
                 key.values += 1;
                 if !key.current && key.examples.len() < EXAMPLES {

@@ -3,10 +3,8 @@
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 
-use super::Secrets;
+use super::{DecryptError, NO_NAMESPACE, Secrets};
 
-/// No sandbox has this namespace, so the key cannot be opened as one of its variables.
-const NO_NAMESPACE: &str = "";
 pub(super) const NAME: &str = "gateway signing key";
 
 impl Secrets {
@@ -20,8 +18,8 @@ impl Secrets {
 
     /// The key, or why it cannot be decrypted.
     pub fn open_signing_key(&self, sealed: &str) -> Result<Vec<u8>, String> {
-        let text = self.open_or_explain(NO_NAMESPACE, NAME, sealed);
-        text.and_then(|text| STANDARD.decode(text).map_err(|error| error.to_string()))
-            .map_err(|why| format!("cannot decrypt the {NAME}: {why}"))
+        let what = format!("the {NAME}");
+        let text = self.decrypt(&what, NO_NAMESPACE, NAME, sealed).map_err(|error| error.to_string())?;
+        STANDARD.decode(text).map_err(|error| DecryptError::new(what, error).to_string())
     }
 }

@@ -12,6 +12,16 @@ use sandkeeper_statemachine::Label;
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
+/// A tunnel was closed, because too many were backlogged.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "this control node has reached its limit of {limit} tunnels with unread output, and closed the oldest of \
+     the namespace with the most; read the output sooner, or raise `max_tunnels` on the control node"
+)]
+pub(super) struct EvictedError {
+    limit: usize,
+}
+
 /// The backlogged tunnels of a node. Beyond the limit, the namespace with the most loses its oldest.
 #[derive(Clone, Debug)]
 pub(super) struct Backlog(Arc<Budget>);
@@ -22,13 +32,13 @@ impl Backlog {
     }
 
     /// Sends `messages` to a caller until either ends. The tunnel counts as backlogged from when the caller's queue is
-    /// full until no message waits. Fails with a message for the user if it is evicted.
+    /// full until no message waits. Fails if it is evicted.
     pub(super) async fn relay<T>(
         &self,
         messages: impl Stream<Item = T>,
         caller: &mpsc::Sender<T>,
         namespace: Option<&Label>,
-    ) -> Result<(), String> {
+    ) -> Result<(), EvictedError> {
         let evicted = Arc::new(CancellationToken::new());
         let mut charge = self.0.charge(Arc::<CancellationToken>::downgrade(&evicted));
         if let Some(namespace) = namespace {
@@ -37,8 +47,11 @@ impl Backlog {
         let relay = async {
             let mut messages = pin!(messages.peekable());
             while let Some(message) = messages.next().await {
-                if caller.capacity() == 0 && charge.set(1) {
-                    self.0.enforce();
+                if caller.capacity() == 0 {
+                    let is_over_limit = charge.set(1);
+                    if is_over_limit {
+                        self.0.enforce();
+                    }
                 }
                 if caller.send(message).await.is_err() {
                     return;
@@ -48,12 +61,6 @@ impl Backlog {
                 }
             }
         };
-        evicted.run_until_cancelled(relay).await.ok_or_else(|| {
-            format!(
-                "this control node has reached its limit of {} tunnels with unread output, and closed the oldest of \
-                 the namespace with the most; read the output sooner, or raise `max_tunnels` on the control node",
-                self.0.capacity()
-            )
-        })
+        evicted.run_until_cancelled(relay).await.ok_or_else(|| EvictedError { limit: self.0.capacity() })
     }
 }

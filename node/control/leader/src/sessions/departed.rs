@@ -6,28 +6,35 @@ use sandkeeper_statemachine::{AgentId, Incarnation};
 use tokio::time::Instant;
 
 /// The most incarnations remembered per agent. The records are drained several times a second.
-const LIVES: usize = 4;
+const MAX_INCARNATIONS: usize = 4;
+
+/// When one incarnation of an agent last sent a message.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct LastMessage {
+    pub(crate) incarnation: Incarnation,
+    pub(crate) at: Instant,
+}
 
 /// Keyed by agent and incarnation. A new incarnation may come and go before the state knows it, and the old one's leases count
 /// from the old one's last message.
 #[derive(Debug, Default)]
-pub(crate) struct Departed(BTreeMap<AgentId, Vec<(Incarnation, Instant)>>);
+pub(crate) struct Departed(BTreeMap<AgentId, Vec<LastMessage>>);
 
 impl Departed {
     pub(super) fn note(&mut self, agent: &AgentId, incarnation: Incarnation, heard: Instant) {
-        let lives = self.0.entry(agent.clone()).or_default();
-        match lives.iter_mut().find(|(known, _)| *known == incarnation) {
-            Some((_, last)) => *last = heard.max(*last),
-            None => lives.push((incarnation, heard)),
+        let incarnations = self.0.entry(agent.clone()).or_default();
+        match incarnations.iter_mut().find(|last| last.incarnation == incarnation) {
+            Some(last) => last.at = heard.max(last.at),
+            None => incarnations.push(LastMessage { incarnation, at: heard }),
         }
-        if lives.len() > LIVES {
-            lives.remove(0);
+        if incarnations.len() > MAX_INCARNATIONS {
+            incarnations.remove(0);
         }
     }
 
     /// When this incarnation was last heard from, if one of its sessions has closed.
     pub(crate) fn heard(&self, agent: &AgentId, incarnation: Incarnation) -> Option<Instant> {
-        self.0.get(agent)?.iter().find(|(known, _)| *known == incarnation).map(|(_, heard)| *heard)
+        self.0.get(agent)?.iter().find(|last| last.incarnation == incarnation).map(|last| last.at)
     }
 }
 
@@ -52,6 +59,6 @@ mod tests {
         for start in 3..100 {
             departed.note(&agent, life(start), now);
         }
-        assert_eq!(departed.0[&agent].len(), LIVES);
+        assert_eq!(departed.0[&agent].len(), MAX_INCARNATIONS);
     }
 }

@@ -8,7 +8,7 @@ use tokio::sync::Notify;
 
 /// The most sandboxes of one agent that are marked individually. Beyond it, all are marked.
 const MAX_DIRTY: usize = 8_192;
-/// The same for its volumes.
+/// The most volumes of one agent that are marked individually. Beyond it, all are marked.
 const MAX_DIRTY_VOLUMES: usize = 256;
 
 /// The sandboxes of an agent that must be reconciled again. It carries no data: the woken worker reads the state.
@@ -18,6 +18,7 @@ pub struct Dirty {
     wake: Notify,
 }
 
+/// What was marked since the worker last took it.
 #[derive(Debug, Default)]
 pub struct Marked {
     pub(crate) all: bool,

@@ -18,6 +18,7 @@ use std::time::Duration;
 
 pub(crate) use copies::{CopyIndex, CopySubscription};
 use departed::Departed;
+pub(crate) use departed::LastMessage;
 pub use dirty::Dirty;
 pub(crate) use dirty::{DirtyVolumes, Marked};
 use listening::Listening;
@@ -26,7 +27,7 @@ pub use pings::Pings;
 use sandkeeper_control_consensus::raft::silence::SilenceReader;
 use sandkeeper_proto::internal::Silence;
 use sandkeeper_proto::v1;
-use sandkeeper_statemachine::{AgentId, AgentSpec, Capabilities, Incarnation, SandboxId};
+use sandkeeper_statemachine::{AgentId, AgentSpec, Capabilities, SandboxId};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -184,11 +185,13 @@ impl Sessions {
     }
 
     /// The incarnation of each session and the time of its last message, ordered by agent.
-    pub(crate) fn last_heard(&self) -> Vec<(AgentId, (Incarnation, Instant))> {
+    pub(crate) fn last_heard(&self) -> Vec<(AgentId, LastMessage)> {
         let sessions = self.by_agent.lock();
         sessions
             .iter()
-            .map(|(id, session)| (id.clone(), (session.spec.incarnation, session.last_heard())))
+            .map(|(id, session)| {
+                (id.clone(), LastMessage { incarnation: session.spec.incarnation, at: session.last_heard() })
+            })
             .collect()
     }
 
@@ -200,19 +203,19 @@ impl Sessions {
     pub fn enter(&self, session: Arc<Session>, alive: Duration) -> Result<(), NotEntered> {
         let mut sessions = self.by_agent.lock();
         if let Some(old) = sessions.get(&session.spec.agent_id) {
-            let was = old.spec.incarnation;
-            let is = session.spec.incarnation;
-            let lives = old.is_alive(alive);
-            if was.ledger != is.ledger && lives {
+            let previous = old.spec.incarnation;
+            let current = session.spec.incarnation;
+            let is_alive = old.is_alive(alive);
+            if previous.ledger != current.ledger && is_alive {
                 return Err(NotEntered::OtherLedger(Arc::clone(old)));
             }
             let is_other_process = old.responds_to_pings() && old.process_id != session.process_id;
-            if is_other_process && lives {
+            if is_other_process && is_alive {
                 return Err(NotEntered::OtherProcess(Arc::clone(old)));
             }
             // Session numbers of different processes cannot be compared.
-            let is_older = (is.start, session.number) < (was.start, old.number);
-            if was.ledger == is.ledger && is_older && !is_other_process {
+            let is_older = (current.start, session.number) < (previous.start, old.number);
+            if previous.ledger == current.ledger && is_older && !is_other_process {
                 return Err(NotEntered::Older);
             }
             old.ended.cancel();

@@ -24,7 +24,7 @@ use super::backlog::Backlog;
 pub const MAX_TUNNELS: usize = DEFAULT_MAX_TUNNELS;
 
 /// The messages buffered in each direction.
-const AHEAD: usize = 4;
+const BUFFERED_MESSAGES: usize = 4;
 
 /// One item from the agent. A failure is the last item.
 pub type FromAgent = Result<Relayed, v1::TunnelFailure>;
@@ -117,8 +117,8 @@ impl Tunnels {
         let permit = self.pool.take(claim).map_err(NotOpened::TooMany)?;
         let agent = &session.spec.agent_id;
         let tunnel_id = Uuid::new_v4().to_string();
-        let (up, from_agent) = mpsc::channel(AHEAD);
-        let (to_agent, down) = mpsc::channel(AHEAD);
+        let (up, from_agent) = mpsc::channel(BUFFERED_MESSAGES);
+        let (to_agent, down) = mpsc::channel(BUFFERED_MESSAGES);
         let (dialled, dial) = oneshot::channel();
         let expected = Expected {
             agent: agent.clone(),
@@ -192,9 +192,10 @@ impl Expected {
         let pass_on = async move {
             let _held = permit;
             let relay = async {
-                if let Err(reason) = backlog.relay(from_agent(inbound), &up, namespace.as_ref()).await {
+                if let Err(evicted) = backlog.relay(from_agent(inbound), &up, namespace.as_ref()).await {
                     // The agent stops the task now. The caller learns why when it reads again.
                     close.cancel();
+                    let reason = evicted.to_string();
                     let _ = up.send(Err(v1::TunnelFailure { reason, ..v1::TunnelFailure::default() })).await;
                 }
             };

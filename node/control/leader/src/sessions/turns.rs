@@ -5,7 +5,7 @@
 //! | --- | --- | --- |
 //! | registrations | one command | [`TURNS`] at once |
 //! | ordinary | an inventory | [`TURNS`] at once, and a rate that leaves most of the thread free |
-//! | urgent | the same, for an agent that somebody waits for | [`TURNS`] at once |
+//! | urgent | an inventory, for an agent that somebody waits for | [`TURNS`] at once |
 //! | reports | reports that follow from an inventory | [`REPORTS`] in flight to the decider |
 
 use std::sync::Arc;
@@ -35,7 +35,7 @@ const MAX_WAITING: usize = 20_000;
 /// A turn ends after this time even if the agent has not responded.
 pub(crate) const LONGEST_TURN: Duration = Duration::from_secs(2);
 /// The range of the random reconnect delay, in milliseconds.
-const COME_BACK: std::ops::RangeInclusive<u32> = 1_000..=10_000;
+const RECONNECT_DELAY_MILLIS: std::ops::RangeInclusive<u32> = 1_000..=10_000;
 
 /// The queues of turns. Each is FIFO, and a turn ends when its permit is dropped. Clones share them.
 #[derive(Clone, Debug)]
@@ -122,7 +122,7 @@ impl Turns {
 
     /// A random reconnect delay in milliseconds, if the queue is full.
     pub fn come_back_in(&self) -> Option<u32> {
-        (self.waiting() >= MAX_WAITING).then(|| rand::rng().random_range(COME_BACK))
+        (self.waiting() >= MAX_WAITING).then(|| rand::rng().random_range(RECONNECT_DELAY_MILLIS))
     }
 }
 
@@ -176,6 +176,9 @@ mod tests {
         assert_eq!(turns.come_back_in(), None);
         turns.waiting.store(MAX_WAITING, Ordering::Relaxed);
         let times: std::collections::BTreeSet<_> = (0..100).filter_map(|_| turns.come_back_in()).collect();
-        assert!(times.len() > 50 && times.iter().all(|time| COME_BACK.contains(time)), "{times:?}");
+        assert!(
+            times.len() > 50 && times.iter().all(|time| RECONNECT_DELAY_MILLIS.contains(time)),
+            "{times:?}"
+        );
     }
 }

@@ -52,7 +52,9 @@ impl Unsent {
         inner.seen = inner.seen.max(applied);
         match inner.sessions.get_mut(agent) {
             Some(count) if *count > 1 => *count -= 1,
-            _ => drop(inner.sessions.remove(agent)),
+            _ => {
+                inner.sessions.remove(agent);
+            }
         }
     }
 

@@ -11,7 +11,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tracing::warn;
 use uuid::Uuid;
 
-use super::mark::identity;
+use super::mark::{RecordedStore, recorded_store};
 use super::{RECHECK, StoreTasks};
 
 /// The delay between checks.
@@ -19,9 +19,9 @@ const INTERVAL: Duration = Duration::from_secs(1);
 /// How long the store may take to respond.
 const DEADLINE: Duration = Duration::from_secs(10);
 
-/// The cluster id and the store's URL, while a drain needs the store.
-fn needed(state: &State) -> Option<(Uuid, String)> {
-    state.has_draining_volumes().then(|| identity(state)).flatten()
+/// The recorded store, while a drain needs it.
+fn needed(state: &State) -> Option<RecordedStore> {
+    state.has_draining_volumes().then(|| recorded_store(state)).flatten()
 }
 
 /// Succeeds if any of the stores has the cluster's marker.
@@ -48,7 +48,7 @@ impl StoreTasks {
                 Err(WaitError::Timeout { .. }) => None,
                 Err(WaitError::Stopped) => return,
             };
-            let Some((cluster, url)) = &current else { continue };
+            let Some(RecordedStore { cluster, url }) = &current else { continue };
             let stores = self.open_addresses(url).await;
             let mut was_available = true;
             while replica.look(|view| needed(&view.state)) == current {

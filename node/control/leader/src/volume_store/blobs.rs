@@ -2,13 +2,13 @@
 
 use sandkeeper_async::{Backoff, try_blocking};
 use sandkeeper_control_consensus::replica::WaitError;
+use sandkeeper_control_wire::catalog_request;
 use sandkeeper_statemachine::{Actor, BlobDigest, CatalogAction, Label, State, Term};
 use sandkeeper_store::Progress;
 use tokio::time::{Instant, sleep};
 use tracing::{error, info, warn};
 
 use super::{Failure, Inspector, READ_DEADLINE, RECHECK, RETRY, StoreTasks};
-use sandkeeper_control_wire::catalog_request;
 
 /// The most collections in each namespace before a pause. Each removes up to a thousand items.
 const ROUNDS: usize = 16;

@@ -1,25 +1,24 @@
 //! Garbage collection in the recorded volume store.
 
-use std::error::Error;
 use std::time::{Duration, UNIX_EPOCH};
 
 use sandkeeper_control_consensus::clock::LeaderClock;
-use sandkeeper_statemachine::Timestamp;
-use sandkeeper_statemachine::{State, Term};
+use sandkeeper_statemachine::{State, Term, Timestamp};
 use sandkeeper_store::{Collection, Roots, Store};
 use tokio::time::{Instant, sleep};
 use tracing::{debug, error, info};
 use uuid::Uuid;
 
+use super::inspect::Failure;
+use super::mark::{RecordedStore, recorded_store};
 use super::{READ_DEADLINE, StoreTasks, referenced};
 
 /// The longest delay before a new leader's first run. A full interval could starve collection if leaders change often.
 const FIRST_RUN: Duration = Duration::from_secs(60);
 
-/// The cluster id and the store's URL. `None` without a store, or while a restore is unconfirmed.
-pub(super) fn collectable(state: &State) -> Option<(Uuid, String)> {
-    let url = state.volume_store().filter(|_| state.unconfirmed_restore().is_none())?;
-    Some((state.cluster()?.id, url.to_owned()))
+/// The recorded store. `None` without one, or while a restore is unconfirmed.
+pub(super) fn collectable(state: &State) -> Option<RecordedStore> {
+    recorded_store(state).filter(|_| state.unconfirmed_restore().is_none())
 }
 
 impl StoreTasks {
@@ -29,8 +28,11 @@ impl StoreTasks {
         let metrics = &self.metrics.volumes;
         let mut delay = self.config.volume_gc_interval.min(FIRST_RUN);
         loop {
-            sleep(std::mem::replace(&mut delay, self.config.volume_gc_interval)).await;
-            let Some((cluster, url)) = replica.look(|view| collectable(&view.state)) else { continue };
+            sleep(delay).await;
+            delay = self.config.volume_gc_interval;
+            let Some(RecordedStore { cluster, url }) = replica.look(|view| collectable(&view.state)) else {
+                continue;
+            };
             // A wrong clock on this node must not shorten the retention.
             let clock = self.clocks.of(term, replica.look(|view| view.state.last_time()));
             clock.agreed().await;
@@ -67,12 +69,7 @@ impl StoreTasks {
         }
     }
 
-    async fn collect(
-        &self,
-        cluster: Uuid,
-        url: &str,
-        clock: &LeaderClock,
-    ) -> Result<Collection, Box<dyn Error + Send + Sync>> {
+    async fn collect(&self, cluster: Uuid, url: &str, clock: &LeaderClock) -> Result<Collection, Failure> {
         let store = Store::open_existing(&url.parse()?).await?;
         // Marks are dated in cluster time, so that no correction of time ends a retention.
         let now = UNIX_EPOCH + Duration::from_nanos(u64::try_from(clock.now().0)?);
@@ -110,10 +107,10 @@ mod tests {
     fn a_restored_cluster_collects_only_once_confirmed_and_under_its_own_id() {
         assert_eq!(collectable(&World::with_agent().state), None);
         let mut world = World::with_volumes();
-        assert_eq!(collectable(&world.state), Some((Uuid::nil(), "s3://bucket".to_owned())));
+        assert_eq!(collectable(&world.state), Some(RecordedStore { cluster: Uuid::nil(), url: "s3://bucket".to_owned() }));
         world.run(Command::RestoreCluster { cluster_id: Uuid::max() }, Actor::Leader);
         assert_eq!(collectable(&world.state), None);
         world.run(Command::ConfirmRestore, Actor::Leader);
-        assert_eq!(collectable(&world.state), Some((Uuid::max(), "s3://bucket".to_owned())));
+        assert_eq!(collectable(&world.state), Some(RecordedStore { cluster: Uuid::max(), url: "s3://bucket".to_owned() }));
     }
 }

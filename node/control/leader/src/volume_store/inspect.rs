@@ -5,6 +5,7 @@ use std::error::Error;
 use std::time::Duration;
 
 use sandkeeper_control_consensus::raft::RaftNode;
+use sandkeeper_control_wire::{blob_ref, stored};
 use sandkeeper_failpoints::{Mark, mark};
 use sandkeeper_statemachine::{
     Actor, BlobAction, BlobDigest, BlobState, CatalogAction, CatalogCommand, Command, Label, Request, State,
@@ -16,7 +17,6 @@ use tracing::error;
 use uuid::Uuid;
 
 use crate::commands::Commands;
-use sandkeeper_control_wire::{blob_ref, stored};
 
 /// How long a command, and the read after it, may take.
 const DEADLINE: Duration = Duration::from_secs(10);
@@ -101,6 +101,7 @@ impl Inspector {
     pub async fn inspect(&mut self, id: Uuid) -> Result<Finding, Failure> {
         let mut finding = Finding::NoCheckpoint;
         let mut checked = None;
+        // Each round reads the state again, to see what the last one has recorded, or that the checkpoint was superseded.
         for _ in 0..ATTEMPTS {
             let state = self.raft.replica().state();
             let Some(reference) = state.reference(&id) else { return Ok(Finding::NoCheckpoint) };

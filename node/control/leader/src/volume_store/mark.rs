@@ -17,9 +17,15 @@ const FIRST_RETRY: Duration = Duration::from_millis(25);
 const SILENT_RETRY: Duration = Duration::from_millis(500);
 const MAX_RETRY: Duration = Duration::from_secs(2);
 
-/// The cluster id and the recorded URL. A restore changes the first, and a replacement the second.
-pub(super) fn identity(state: &State) -> Option<(Uuid, String)> {
-    Some((state.cluster()?.id, state.volume_store()?.to_owned()))
+/// What a marker names. A restore changes the cluster, and a replacement the URL.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct RecordedStore {
+    pub(super) cluster: Uuid,
+    pub(super) url: String,
+}
+
+pub(super) fn recorded_store(state: &State) -> Option<RecordedStore> {
+    Some(RecordedStore { cluster: state.cluster()?.id, url: state.volume_store()?.to_owned() })
 }
 
 async fn mark_recorded(cluster: Uuid, url: &str) -> Result<(), Failure> {
@@ -33,9 +39,9 @@ impl StoreTasks {
         let mut backoff = Backoff::new(FIRST_RETRY, MAX_RETRY);
         let mut next_report = Instant::now();
         loop {
-            let current = replica.look(|view| identity(&view.state));
+            let current = replica.look(|view| recorded_store(&view.state));
             let mut delay = RECHECK;
-            if let Some((cluster, url)) = &current
+            if let Some(RecordedStore { cluster, url }) = &current
                 && let Err(error) = mark_recorded(*cluster, url).await
             {
                 if backoff.peek() > SILENT_RETRY && Instant::now() >= next_report {
@@ -51,7 +57,8 @@ impl StoreTasks {
             } else {
                 backoff.reset();
             }
-            let changed = replica.wait_for(Instant::now() + delay, |view| identity(&view.state) != current);
+            let changed =
+                replica.wait_for(Instant::now() + delay, |view| recorded_store(&view.state) != current);
             if let Err(WaitError::Stopped) = changed.await {
                 return;
             }

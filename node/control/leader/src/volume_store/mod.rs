@@ -18,18 +18,19 @@ use sandkeeper_control_consensus::clock::Clocks;
 use sandkeeper_control_consensus::raft::{RaftNode, while_leading};
 use sandkeeper_control_metrics::Metrics;
 use sandkeeper_control_settings::Config;
+use sandkeeper_control_wire::stored;
 use sandkeeper_statemachine::State;
 use sandkeeper_store::{CheckpointRef, Store};
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 use tracing::{error, info};
 
+use crate::commands::Commands;
+use crate::decider::LeaderKnowledge;
+
 pub use self::blobs::inherited_blobs;
 pub use self::inspect::{Failure, Finding, Inspector};
 pub use self::search::is_search_due;
-use crate::commands::Commands;
-use crate::decider::LeaderKnowledge;
-use sandkeeper_control_wire::stored;
 
 /// How long a linearizable read may take.
 const READ_DEADLINE: Duration = Duration::from_secs(10);

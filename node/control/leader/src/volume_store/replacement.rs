@@ -3,16 +3,17 @@
 use std::collections::HashSet;
 use std::time::Duration;
 
+use sandkeeper_control_wire::blob_ref;
 use sandkeeper_statemachine::BlobState;
 use sandkeeper_store::{Store, StoreUrl};
 use tokio::time::{Instant, sleep};
 use tracing::warn;
 
+use super::inspect::Failure;
 use super::{RECHECK, StoreTasks, referenced};
-use sandkeeper_control_wire::blob_ref;
 
-/// How often a pending replacement looks for open uploads. Looking can visit every volume.
-const POLL: Duration = Duration::from_millis(500);
+/// How often a pending replacement checks for open uploads. A check can visit every volume.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// The most passes of one check. Each covers the checkpoints that were recorded during the previous one.
 const PASSES: usize = 3;
 
@@ -28,13 +29,14 @@ impl StoreTasks {
                 );
                 next_report = Instant::now() + RECHECK;
             }
-            sleep(POLL).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
 
     /// Succeeds if the store has every manifest, pack and blob that the state refers to.
-    pub(super) async fn check_replacement(&self, url: &StoreUrl) -> Result<(), String> {
-        let store = Store::open(url).await.map_err(|error| error.to_string())?;
+    pub(super) async fn check_replacement(&self, url: &StoreUrl) -> Result<(), Failure> {
+        let store = Store::open(url).await?;
+        // Each pass checks only what it adds to this set.
         let mut checked = HashSet::new();
         for _ in 0..PASSES {
             let state = self.raft.replica().state();
@@ -49,13 +51,10 @@ impl StoreTasks {
                 return Ok(());
             }
             for blob in blobs {
-                store
-                    .require_blob(blob_ref(blob), blob.size_bytes)
-                    .await
-                    .map_err(|error| error.to_string())?;
+                store.require_blob(blob_ref(blob), blob.size_bytes).await?;
             }
-            store.require_complete(new).await.map_err(|error| error.to_string())?;
+            store.require_complete(new).await?;
         }
-        Err("new checkpoints or blobs were recorded during the check".to_owned())
+        Err("new checkpoints or blobs were recorded during the check".into())
     }
 }

@@ -1,11 +1,12 @@
 //! The leader's background check of the store. Each run checks that all objects of checkpoints exist, and reads some
 //! of them and some blobs.
 
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use sandkeeper_failpoints::{Bug, planted};
 use sandkeeper_statemachine::{Actor, BlobState, REPAIRS_SINCE, State};
 use sandkeeper_store::Progress;
+use sandkeeper_system::unix_time;
 use tokio::time::{Instant, sleep};
 use tracing::{debug, error};
 
@@ -14,18 +15,18 @@ use super::{Failure, Inspector, StoreTasks};
 /// The longest delay before a new leader's first run, and before a run that a failure or new damage calls for.
 const FIRST_RUN: Duration = Duration::from_secs(60);
 /// How often the task looks for newly recorded damage. Other checkpoints may share the object, so a run follows.
-const POLL: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The packs that a run reads. Each pack is due once in a period, at a time that follows from its random number, so a
 /// new leader continues where the old one was.
 #[derive(Clone, Copy, Debug)]
-struct Share {
+struct DuePacks {
     from: Duration,
     length: Duration,
     period: Duration,
 }
 
-impl Share {
+impl DuePacks {
     fn contains(self, pack: u64) -> bool {
         let period = self.period.as_millis();
         period > 0
@@ -40,10 +41,6 @@ fn is_checkable(state: &State) -> bool {
         && !planted(Bug::StoreNotChecked)
 }
 
-fn unix_time() -> Duration {
-    SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default()
-}
-
 impl StoreTasks {
     /// Runs until it is dropped.
     pub(super) async fn scrub_periodically(&self) {
@@ -51,21 +48,25 @@ impl StoreTasks {
         let metrics = &self.metrics.volumes;
         let interval = self.config.volume_gc_interval;
         let period = self.config.volume_scrub_period;
-        let mut known = metrics.damage_found.get();
+        let mut known_damage = metrics.damage_found.get();
         let mut earliest = Instant::now();
-        let mut from = unix_time().saturating_sub(interval);
+        let mut from = unix_time::now().saturating_sub(interval);
         let mut due = Instant::now() + interval.min(FIRST_RUN);
         loop {
-            while Instant::now() < if metrics.damage_found.get() == known { due } else { due.min(earliest) } {
-                sleep(POLL.min(due - Instant::now())).await;
+            // New damage brings the next run forward, because other checkpoints may share the object.
+            while Instant::now()
+                < if metrics.damage_found.get() == known_damage { due } else { due.min(earliest) }
+            {
+                sleep(POLL_INTERVAL.min(due - Instant::now())).await;
             }
-            known = metrics.damage_found.get();
-            let now = unix_time();
+            known_damage = metrics.damage_found.get();
+            let now = unix_time::now();
             let mut delay = interval;
+            // A failed run leaves `from` as it is, so the next one reads its packs too.
             if !replica.look(|view| is_checkable(&view.state)) {
                 from = now;
             } else if let Err(error) =
-                self.scrub(Share { from, length: now.saturating_sub(from), period }).await
+                self.scrub(DuePacks { from, length: now.saturating_sub(from), period }).await
             {
                 metrics.verify_errors.inc();
                 error!(%error, "cannot check the volume store for damage; the next run tries again");
@@ -79,9 +80,9 @@ impl StoreTasks {
         }
     }
 
-    async fn scrub(&self, share: Share) -> Result<(), Failure> {
+    async fn scrub(&self, due_packs: DuePacks) -> Result<(), Failure> {
         let progress = Progress::default();
-        let reads = move |pack| share.contains(pack);
+        let reads = move |pack| due_packs.contains(pack);
         let mut inspector =
             Inspector::open(&self.raft, &self.commands, Some(Actor::Leader), reads, &progress).await?;
         let state = self.raft.replica().state().without_requests();
@@ -90,7 +91,7 @@ impl StoreTasks {
         let blobs: Vec<_> = state
             .blobs()
             .filter(|(_, blob)| {
-                blob.state != BlobState::Damaged && share.contains(blob.object.as_u64_pair().0)
+                blob.state != BlobState::Damaged && due_packs.contains(blob.object.as_u64_pair().0)
             })
             .map(|(namespace, blob)| (namespace.clone(), blob))
             .collect();
@@ -124,12 +125,12 @@ mod tests {
         let mut runs = Vec::new();
         for seconds in [10, 1, 59, 30] {
             let length = Duration::from_secs(seconds);
-            runs.push(Share { from, length, period });
+            runs.push(DuePacks { from, length, period });
             from += length;
         }
         for pack in (0..1000).map(|n: u64| n.wrapping_mul(0x9e37_79b9_7f4a_7c15)) {
             assert_eq!(runs.iter().filter(|run| run.contains(pack)).count(), 1, "{pack}");
-            assert!(!Share { period: Duration::ZERO, ..runs[0] }.contains(pack));
+            assert!(!DuePacks { period: Duration::ZERO, ..runs[0] }.contains(pack));
         }
     }
 }

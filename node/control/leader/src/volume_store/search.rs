@@ -9,6 +9,7 @@ use sandkeeper_statemachine::{
     VolumeCommand, VolumeKind, VolumeName, VolumeSnapshot,
 };
 use sandkeeper_store::{Found, Store, Target, is_stored_by};
+use sandkeeper_vocabulary::nanos::HOUR;
 use tokio::time::{Instant, sleep};
 use tracing::{error, info};
 use uuid::Uuid;
@@ -21,19 +22,28 @@ use crate::commands::SubmitError;
 const SEARCHED: &str = "searched after the restore";
 /// A checkpoint with a higher sequence than the backup's head is newer, unless the old cluster has adopted it. Its date
 /// tells the two apart if clocks differ by less than this.
-const MAX_SKEW_NANOS: i64 = 3_600_000_000_000;
+const MAX_SKEW_NANOS: i64 = HOUR;
 const FIRST_RETRY: Duration = Duration::from_millis(500);
 
-/// If there is a store to search: the restored cluster's id, and whether the restore is confirmed.
-fn stage(state: &State) -> Option<(Uuid, bool)> {
+/// How far a restore has come. The store is searched once in each stage.
+#[derive(PartialEq, Eq)]
+struct Stage {
+    /// The restored cluster's id.
+    cluster: Uuid,
+    is_confirmed: bool,
+}
+
+/// `None` unless the cluster was restored, and has a store to search.
+fn stage(state: &State) -> Option<Stage> {
     let cluster = state.cluster().filter(|cluster| cluster.version >= REPAIRS_SINCE)?;
     state.volume_store()?;
-    Some((cluster.id, cluster.restored?.confirmed))
+    Some(Stage { cluster: cluster.id, is_confirmed: cluster.restored?.confirmed })
 }
 
 /// Whether a restore is confirmed, and the leader may still salvage checkpoints of the old cluster.
 pub async fn is_search_due(state: &State) -> Result<bool, Failure> {
-    let (Some((cluster, true)), Some(url)) = (stage(state), state.volume_store()) else { return Ok(false) };
+    let Some(Stage { cluster, is_confirmed: true }) = stage(state) else { return Ok(false) };
+    let Some(url) = state.volume_store() else { return Ok(false) };
     let store = Store::open_existing(&url.parse()?).await?;
     Ok(!store.is_marked(cluster, SEARCHED).await?)
 }
@@ -64,11 +74,9 @@ impl StoreTasks {
     }
 
     async fn search(&self, state: &State, term: Term) -> Result<(), Failure> {
-        let (Some(cluster), Some(url), Some(backup)) =
-            (state.cluster(), state.volume_store(), state.backup_time())
-        else {
-            return Ok(());
-        };
+        let Some(cluster) = state.cluster() else { return Ok(()) };
+        let Some(url) = state.volume_store() else { return Ok(()) };
+        let Some(backup) = state.backup_time() else { return Ok(()) };
         let Some(restored) = cluster.restored else { return Ok(()) };
         let store = Store::open_existing(&url.parse()?).await?;
         if store.is_marked(cluster.id, SEARCHED).await? {
@@ -90,7 +98,7 @@ impl StoreTasks {
                     .await
                 {
                     Ok(_) => break,
-                    // A new search would bring back the snapshots that the operator deletes to make room.
+                    // A new search would bring back the snapshots that the operator deletes to get below the limit.
                     Err(SubmitError::Rejected(why @ Rejection::TooManyVolumes(_))) => {
                         error!(%why, left = count - index, "cannot salvage more checkpoints; delete some snapshots");
                         sleep(RECHECK).await;

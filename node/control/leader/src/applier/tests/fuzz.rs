@@ -8,7 +8,7 @@ use test_lives::world::{World, agent};
 use uuid::Uuid;
 
 use crate::applier::volumes::Inventory;
-use crate::applier::wire::{create_command, heard};
+use crate::applier::wire::{create_command, decode_report};
 
 #[test]
 fn fuzz_agent_reports() {
@@ -56,7 +56,7 @@ fn fuzz_agent_reports() {
     let volumes = v1::VolumeInventory { copies: vec![copy], offers: vec![offer], ..Default::default() };
     test_fuzz::fuzz!("agent reports", [report.encode_to_vec(), volumes.encode_to_vec()], |bytes: &[u8]| {
         let has_copies = |wire| !Inventory::decode(wire, &agent(), &state).copies.is_empty();
-        v1::SandboxReport::decode(bytes).is_ok_and(|report| heard(&report).is_ok())
+        v1::SandboxReport::decode(bytes).is_ok_and(|report| decode_report(&report).is_ok())
             | v1::VolumeInventory::decode(bytes).is_ok_and(has_copies)
     });
 }

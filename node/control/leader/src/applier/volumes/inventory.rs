@@ -24,8 +24,29 @@ pub(super) const MAX_ORDERS: usize = 128;
 /// The length of a BLAKE3 digest in hex.
 const DIGEST_CHARS: usize = 64;
 
-/// A copy, with its salvage upload if that is complete.
-type ReportedCopy = (LocalCopy, Option<Checkpoint>);
+/// A copy of a volume on the agent.
+#[derive(Debug)]
+pub(in crate::applier) struct ReportedCopy {
+    pub copy: LocalCopy,
+    /// Its salvage upload, if that is complete.
+    pub salvaged: Option<Checkpoint>,
+}
+
+/// A checkpoint that the agent has found damaged.
+#[derive(Debug)]
+pub(in crate::applier) struct ReportedDamage {
+    pub checkpoint: String,
+    pub reason: String,
+}
+
+/// A checkpoint that the agent has repaired.
+#[derive(Debug)]
+pub(in crate::applier) struct ReportedRepair {
+    pub checkpoint: String,
+    /// The id of the repair.
+    pub id: Uuid,
+    pub replacement: Option<Checkpoint>,
+}
 
 /// The valid part of an agent's inventory.
 #[derive(Debug, Default)]
@@ -36,10 +57,8 @@ pub(in crate::applier) struct Inventory {
     pub changed: Option<BTreeSet<VolumeId>>,
     pub offers: Vec<CheckpointOffer>,
     pub faults: Vec<CopyFault>,
-    /// The name of each checkpoint that the agent has found damaged, and the reason.
-    pub damage: Vec<(String, String)>,
-    /// The name of each checkpoint that the agent has repaired, the id of the repair, and the replacement.
-    pub repairs: Vec<(String, Uuid, Option<Checkpoint>)>,
+    pub damage: Vec<ReportedDamage>,
+    pub repairs: Vec<ReportedRepair>,
     /// What is wrong with the first item that was left out.
     pub problem: Option<String>,
 }
@@ -55,36 +74,45 @@ impl Inventory {
         }
         for wire in wire.copies.into_iter().take(MAX_COPIES) {
             match copy(wire, cluster) {
-                Ok(copy) => drop(inventory.copies.insert((copy.0.volume, copy.0.id), copy)),
-                Err(problem) => drop(inventory.problem.get_or_insert(problem)),
+                Ok(reported) => {
+                    inventory.copies.insert((reported.copy.volume, reported.copy.id), reported);
+                }
+                Err(problem) => inventory.note_problem(problem),
             }
         }
         for wire in wire.offers.into_iter().take(MAX_PINNED_VOLUMES) {
             match offer(wire, agent, cluster, state) {
                 Ok(offer) => inventory.offers.extend(offer),
-                Err(problem) => drop(inventory.problem.get_or_insert(problem)),
+                Err(problem) => inventory.note_problem(problem),
             }
         }
         for wire in wire.faults.iter().take(MAX_PINNED_VOLUMES) {
             match fault(wire, agent) {
                 Ok(fault) => inventory.faults.push(fault),
-                Err(problem) => drop(inventory.problem.get_or_insert(problem)),
+                Err(problem) => inventory.note_problem(problem),
             }
         }
         for wire in wire.repairs.into_iter().take(MAX_ORDERS) {
             match repair(wire, cluster) {
                 Ok(repair) => inventory.repairs.push(repair),
-                Err(problem) => drop(inventory.problem.get_or_insert(problem)),
+                Err(problem) => inventory.note_problem(problem),
             }
         }
         let damage =
             wire.damage.into_iter().take(MAX_ORDERS).filter(|wire| wire.checkpoint.len() <= MAX_NAME_BYTES);
         let reason = |text: String| text[..text.floor_char_boundary(MAX_REASON_BYTES)].to_owned();
-        inventory.damage = damage.map(|wire| (wire.checkpoint, reason(wire.reason))).collect();
+        inventory.damage = damage
+            .map(|wire| ReportedDamage { checkpoint: wire.checkpoint, reason: reason(wire.reason) })
+            .collect();
         inventory.changed = wire.changed.map(|changed| {
             changed.volume_ids.iter().take(MAX_COPIES).filter_map(|id| Uuid::try_parse(id).ok()).collect()
         });
         inventory
+    }
+
+    /// Keeps only the first problem.
+    fn note_problem(&mut self, problem: String) {
+        self.problem.get_or_insert(problem);
     }
 
     /// Takes over the next inventory of the agent. Returns the volumes that it names, if it is partial.
@@ -94,7 +122,8 @@ impl Inventory {
         for volume in &changed {
             copies.extract_if((*volume, Uuid::nil())..=(*volume, Uuid::max()), |_, _| true).for_each(drop);
         }
-        let named = std::mem::take(&mut self.copies).into_iter().filter(|((volume, _), _)| changed.contains(volume));
+        let named =
+            std::mem::take(&mut self.copies).into_iter().filter(|((volume, _), _)| changed.contains(volume));
         copies.extend(named.take(MAX_COPIES - copies.len()));
         self.copies = copies;
         Some(changed)
@@ -124,12 +153,12 @@ fn fault(wire: &v1::CopyFault, agent: &AgentId) -> Result<CopyFault, String> {
     })
 }
 
-fn repair(wire: v1::RepairOffer, cluster: Uuid) -> Result<(String, Uuid, Option<Checkpoint>), String> {
+fn repair(wire: v1::RepairOffer, cluster: Uuid) -> Result<ReportedRepair, String> {
     let id = uuid("repair.repair_id", &wire.repair_id)?;
     let name = optional_name("repair.checkpoint", wire.checkpoint)?.unwrap_or_default();
     let target = Target { cluster, owner: id, sequence: 1 };
     let replacement = wire.replacement.map(|replacement| checkpoint(replacement, target, MAX_VOLUME_BYTES));
-    Ok((name, id, replacement.transpose()?))
+    Ok(ReportedRepair { checkpoint: name, id, replacement: replacement.transpose()? })
 }
 
 fn copy(wire: v1::VolumeCopy, cluster: Uuid) -> Result<ReportedCopy, String> {
@@ -149,7 +178,7 @@ fn copy(wire: v1::VolumeCopy, cluster: Uuid) -> Result<ReportedCopy, String> {
     let marked =
         |data: v1::Checkpoint| v1::Checkpoint { vm_written: data.vm_written || wire.vm_written, ..data };
     let salvaged = wire.salvaged.map(|salvaged| checkpoint(marked(salvaged), target, MAX_VOLUME_BYTES));
-    Ok((copy, salvaged.transpose()?))
+    Ok(ReportedCopy { copy, salvaged: salvaged.transpose()? })
 }
 
 /// `None` if the offer is obsolete, which is not an error.

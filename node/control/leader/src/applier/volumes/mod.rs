@@ -9,6 +9,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use sandkeeper_control_wire::{checkpoint, volume_kind};
 use sandkeeper_proto::v1;
 use sandkeeper_statemachine::{
     AgentId, Capabilities, CopyVerdict, LocalCopy, Sandbox, State, Volume, VolumeCommand, VolumeId,
@@ -16,8 +17,9 @@ use sandkeeper_statemachine::{
 };
 use uuid::Uuid;
 
+use self::inventory::ReportedCopy;
+
 pub(super) use self::inventory::Inventory;
-use sandkeeper_control_wire::{checkpoint, volume_kind};
 
 /// The most dependent checkpoints in one order and in one plan, which must fit into a message.
 const DEPENDENTS_PER_COPY: usize = 8;
@@ -107,7 +109,8 @@ pub(super) fn plan(
     let mut budget = MAX_DEPENDENTS;
     let parts = volumes.iter().map(|id| {
         let pinned = state.volume(id).filter(|volume| volume.pinned_to() == Some(agent));
-        let orders = inventory.copies_of(*id).filter_map(|(copy, _)| order(state, agent, copy, &mut budget));
+        let orders =
+            inventory.copies_of(*id).filter_map(|reported| order(state, agent, &reported.copy, &mut budget));
         (*id, Part { assignment: pinned.and_then(assignment), orders: orders.collect() })
     });
     Plan { common, parts: parts.filter(|(_, part)| *part != Part::default()).collect() }
@@ -191,19 +194,21 @@ pub(super) fn proposals(
             && !offer.parent.iter().any(is_reported)
     });
     let offers = accepted.map(|offer| (offer.volume, VolumeCommand::Offer(offer.clone())));
-    let salvages = volumes.iter().flat_map(|id| inventory.copies_of(*id)).filter_map(|(copy, salvaged)| {
-        let command = match state.copy_verdict(agent, copy) {
-            CopyVerdict::StartSalvage => {
-                VolumeCommand::StartSalvage { agent: agent.clone(), copy: copy.clone() }
-            }
-            CopyVerdict::Upload => {
-                let checkpoint = salvaged.clone()?;
-                VolumeCommand::FinishSalvage { agent: agent.clone(), copy: copy.id, checkpoint }
-            }
-            CopyVerdict::Keep | CopyVerdict::Cache | CopyVerdict::Remove => return None,
-        };
-        Some((copy.id, command))
-    });
+    let salvages = volumes.iter().flat_map(|id| inventory.copies_of(*id)).filter_map(
+        |ReportedCopy { copy, salvaged }| {
+            let command = match state.copy_verdict(agent, copy) {
+                CopyVerdict::StartSalvage => {
+                    VolumeCommand::StartSalvage { agent: agent.clone(), copy: copy.clone() }
+                }
+                CopyVerdict::Upload => {
+                    let checkpoint = salvaged.clone()?;
+                    VolumeCommand::FinishSalvage { agent: agent.clone(), copy: copy.id, checkpoint }
+                }
+                CopyVerdict::Keep | CopyVerdict::Cache | CopyVerdict::Remove => return None,
+            };
+            Some((copy.id, command))
+        },
+    );
     let mut proposals: Vec<_> = offers.chain(salvages).collect();
     proposals.extend(reports);
     proposals

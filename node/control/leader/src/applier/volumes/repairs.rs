@@ -2,12 +2,12 @@
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 
+use sandkeeper_control_wire::{checkpoint, stored};
 use sandkeeper_proto::v1;
 use sandkeeper_statemachine::{REPAIRS_SINCE, Reference, State, VolumeCommand};
 use uuid::Uuid;
 
-use super::inventory::{Inventory, MAX_ORDERS};
-use sandkeeper_control_wire::{checkpoint, stored};
+use super::inventory::{Inventory, MAX_ORDERS, ReportedCopy, ReportedDamage};
 
 /// The most copies in one order.
 const MAX_SOURCES: usize = 4;
@@ -22,15 +22,15 @@ pub(super) fn orders(state: &State, inventory: &Inventory) -> Vec<v1::RepairOrde
     // The copies by the volumes whose data they have had, and by the checkpoint that they match.
     let mut by_volume = HashMap::<Uuid, Vec<Uuid>>::new();
     let mut by_name = HashMap::new();
-    for (copy, _) in inventory.copies.values() {
+    for ReportedCopy { copy, .. } in inventory.copies.values() {
         let source = state.volume(&copy.volume).and_then(|volume| volume.snapshot.as_ref());
         for id in [copy.volume].into_iter().chain(source.map(|(snapshot, _)| *snapshot)) {
             by_volume.entry(id).or_default().push(copy.id);
         }
         by_name.extend(copy.matches.as_deref().map(|name| (name, copy.id)));
     }
-    let reported: HashSet<_> = inventory.damage.iter().map(|(name, _)| name.as_str()).collect();
-    let own = inventory.copies.values().filter_map(|(copy, _)| state.reference(&copy.volume));
+    let reported: HashSet<_> = inventory.damage.iter().map(|damage| damage.checkpoint.as_str()).collect();
+    let own = inventory.copies.values().filter_map(|reported| state.reference(&reported.copy.volume));
     let named = reported.iter().filter_map(|name| state.references_to(name).next());
     let mut orders = BTreeMap::new();
     for found in own.chain(state.damaged_references().take(MAX_SCANNED)).chain(named) {
@@ -67,16 +67,18 @@ pub(super) fn proposals(state: &State, inventory: &Inventory) -> Vec<(Uuid, Volu
         return Vec::new();
     }
     // A command changes a limited number of references. Its id is that of one which it has yet to change.
-    let damage = inventory.damage.iter().filter_map(|(name, reason)| {
+    let damage = inventory.damage.iter().filter_map(|ReportedDamage { checkpoint: name, reason }| {
         let id = state.unreported(name)?.id;
         Some((id, VolumeCommand::ReportDamage { checkpoint: name.clone(), reason: reason.clone() }))
     });
-    let repairs = inventory.repairs.iter().filter_map(|(name, repair, replacement)| {
-        let id = state.awaiting_repair(name, *repair)?.id;
-        let checkpoint = name.clone();
-        let repair = *repair;
-        let replacement = replacement.clone();
-        Some((id, VolumeCommand::FinishRepair { checkpoint, repair, replacement }))
+    let repairs = inventory.repairs.iter().filter_map(|repair| {
+        let id = state.awaiting_repair(&repair.checkpoint, repair.id)?.id;
+        let command = VolumeCommand::FinishRepair {
+            checkpoint: repair.checkpoint.clone(),
+            repair: repair.id,
+            replacement: repair.replacement.clone(),
+        };
+        Some((id, command))
     });
     let faults = inventory.faults.iter().filter(|fault| state.is_affected_by(fault)).map(|fault| {
         // A stale copy is reported twice: to fail its sandbox, and then to break its pin.

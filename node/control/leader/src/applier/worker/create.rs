@@ -1,5 +1,6 @@
 //! Tells an agent to create a sandbox, once everything that the sandbox needs is in place.
 
+use sandkeeper_control_wire::{PAUSE, resources};
 use sandkeeper_proto::v1::server_message::Body;
 use sandkeeper_statemachine::{Capabilities, Generation, ReportedState, Sandbox, SandboxId, State};
 
@@ -7,7 +8,6 @@ use super::Worker;
 use crate::applier::reconcile::SentKind;
 use crate::applier::wire;
 use crate::traces;
-use sandkeeper_control_wire::{PAUSE, resources};
 
 /// Replaces [`PAUSE`] for an agent of the first release, which lacks it. Not every `sleep` accepts `infinity`.
 const SLEEP: [&str; 2] = ["sleep", "2147483647"];
@@ -20,8 +20,11 @@ impl Worker {
             return;
         }
         // An agent starts nothing under a lease before one of its heartbeats was acknowledged.
-        let unleased = wire::lease(sandbox).is_none() || self.acknowledged > 0;
-        let (true, Ok(remaining)) = (unleased, self.remaining(sandbox)) else {
+        if wire::lease(sandbox).is_some() && self.acknowledged == 0 {
+            self.undecided.insert(id.clone());
+            return;
+        }
+        let Ok(remaining) = self.remaining(sandbox) else {
             self.undecided.insert(id.clone());
             return;
         };
@@ -29,7 +32,7 @@ impl Worker {
             let reason = format!("the agent no longer supports {feature}");
             return self.report(id, generation, ReportedState::AdmissionRefused { reason });
         }
-        if self.awaits_authority(state, sandbox, generation) {
+        if self.wait_for_authority(state, sandbox, generation) {
             return;
         }
         // The agent can mount only what its plan assigns to it.
@@ -39,7 +42,8 @@ impl Worker {
             retried.insert(id.clone());
             return;
         }
-        let restore = state.saved_memory(sandbox).map(|memory| self.secrets.open_memory(memory)).transpose();
+        let restore = state.saved_memory(sandbox).map(|memory| self.secrets.open_memory(memory));
+        let restore = restore.transpose().map_err(|error| error.to_string());
         let (secret_envs, restore) = match (self.secrets.open_all(&sandbox.spec), restore) {
             (Ok(secret_envs), Ok(restore)) => (secret_envs, restore),
             // This also replaces a golden snapshot whose key was rotated away.
@@ -59,10 +63,9 @@ impl Worker {
         if self.session.spec.capabilities.is_none() && create.command == [PAUSE] && create.args.is_empty() {
             create.command = SLEEP.map(str::to_owned).into();
         }
+        let is_sent = self.command(id, generation, SentKind::Create, Body::Create(create));
         // An agent ignores the settings of a repeated create, so it gets changes as an update.
-        if self.command(id, generation, SentKind::Create, Body::Create(create))
-            && self.settings.get(id).is_none_or(|settings| settings.generation != generation)
-        {
+        if is_sent && self.settings.get(id).is_none_or(|settings| settings.generation != generation) {
             let settings = self.wanted_settings(sandbox, generation, self.wanted_egress(state, sandbox));
             self.settings.insert(id.clone(), settings);
         }

@@ -67,8 +67,9 @@ impl Worker {
         (!is_safe).then_some(Capabilities::EGRESS_NAMES)
     }
 
-    /// Whether a sandbox must wait for the authority, which this then creates. The sandbox is reconciled again afterwards.
-    pub(super) fn awaits_authority(
+    /// Creates the authority if the sandbox needs it and the cluster has none. Returns whether the sandbox must wait for that.
+    /// It is reconciled again afterwards.
+    pub(super) fn wait_for_authority(
         &mut self,
         state: &State,
         sandbox: &Sandbox,
@@ -78,7 +79,7 @@ impl Worker {
             return false;
         }
         match self.secrets.new_authority() {
-            Ok(authority) => self.submit_for(&sandbox.id, store(authority)),
+            Ok(authority) => self.submit_for(&sandbox.id, store_request(authority)),
             Err(reason) => self.report(&sandbox.id, generation, ReportedState::StartFailed { reason }),
         }
         true
@@ -94,7 +95,7 @@ impl Worker {
         let deadline = Instant::now() + REPORT_DEADLINE;
         self.begin_task(async move {
             // The next heartbeat repeats it if it has failed.
-            let _ = commands.submit_in_term(term, store(resealed), deadline).await;
+            let _ = commands.submit_in_term(term, store_request(resealed), deadline).await;
             Finished::Resealed
         });
     }
@@ -104,7 +105,7 @@ fn intercepts(sandbox: &Sandbox) -> bool {
     sandbox.spec.template.options().egress_options().intercept
 }
 
-fn store(authority: EgressAuthority) -> Request {
+fn store_request(authority: EgressAuthority) -> Request {
     let command = Command::Access(Box::new(AccessCommand::Egress(EgressCommand::SetAuthority(authority))));
     Request { actor: Actor::Leader, id: None, command }
 }

@@ -32,7 +32,8 @@ impl Worker {
     pub(super) fn confirmed(&mut self, number: u64, by_quorum: bool, replica: &Replica) {
         self.confirming = false;
         if !by_quorum {
-            return; // the next heartbeat asks again
+            // The next heartbeat asks again.
+            return;
         }
         let ack = v1::ServerMessage {
             term: self.term,

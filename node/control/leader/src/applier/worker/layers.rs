@@ -37,9 +37,11 @@ impl Worker {
         });
         let plan = v1::LayerPlan { layers: layers.take(MAX_LAYERS + 1).collect() };
         let is_known = !self.named_layer && self.layers.as_ref().is_some_and(|sent| sent.plan == plan);
-        if is_known || plan.layers.len() > MAX_LAYERS || self.send(Body::LayerPlan(plan.clone())).is_some() {
-            self.layers = Some(SentLayers { version, plan });
-            self.named_layer = false;
+        if !is_known && plan.layers.len() <= MAX_LAYERS {
+            // If the outbox is full, the next heartbeat plans again.
+            let Some(_sequence) = self.send(Body::LayerPlan(plan.clone())) else { return };
         }
+        self.layers = Some(SentLayers { version, plan });
+        self.named_layer = false;
     }
 }

@@ -17,7 +17,7 @@ use crate::commands::SubmitError;
 pub(super) const MAX_REPORTS: usize = 512;
 
 /// The most finished tasks that are handled at once: few enough to read the state in place.
-const AT_ONCE: usize = super::FEW / 4;
+const FINISHED_AT_ONCE: usize = super::MAX_IN_PLACE / 4;
 
 /// The result of a pending task.
 pub(super) enum Finished {
@@ -48,7 +48,7 @@ impl Worker {
         replica: &Replica,
         leads: &watch::Receiver<Option<LeaderTerm>>,
     ) -> Verdict {
-        let Some(all) = self.pending.by_ref().ready_chunks(AT_ONCE).next().await else {
+        let Some(batch) = self.pending.by_ref().ready_chunks(FINISHED_AT_ONCE).next().await else {
             return std::future::pending().await;
         };
         if !self.leads(leads) {
@@ -56,7 +56,7 @@ impl Worker {
         }
         let mut ids = BTreeSet::new();
         let mut proposed = false;
-        for finished in all {
+        for finished in batch {
             match finished {
                 Finished::Registered(result) => {
                     self.registering = false;
@@ -87,7 +87,11 @@ impl Worker {
                 }
                 Finished::Reported(id, decided) => {
                     self.reporting.remove(&id);
-                    if decided { &mut ids } else { &mut self.undecided }.insert(id);
+                    if decided {
+                        ids.insert(id);
+                    } else {
+                        self.undecided.insert(id);
+                    }
                 }
             }
         }

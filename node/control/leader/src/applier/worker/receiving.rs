@@ -102,7 +102,7 @@ impl Worker {
             }
         }
         self.expectation = None;
-        self.unknown = Unknown::of_new_inventory();
+        self.unknown = Unknown::for_new_inventory();
         self.turn = Turn::None;
         self.is_urgent = false;
     }
@@ -124,8 +124,9 @@ impl Worker {
 
     /// Records a report in the view. Returns the sandbox's id, unless the report is invalid.
     fn note(&mut self, report: &v1::SandboxReport, replica: &Replica) -> Option<SandboxId> {
-        let (id, heard) =
-            wire::heard(report).inspect_err(|error| warn!(%error, "invalid report from an agent")).ok()?;
+        let (id, heard) = wire::decode_report(report)
+            .inspect_err(|error| warn!(%error, "invalid report from an agent"))
+            .ok()?;
         self.expand(&id);
         self.progress.hear(&self.session.spec.agent_id, &id, report, replica);
         let view = self.view.as_mut()?;

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use sandkeeper_control_metrics::CallLabels;
+use sandkeeper_proto::v1;
 use sandkeeper_proto::v1::server_message::Body;
-use sandkeeper_proto::v1::{self};
 use sandkeeper_statemachine::{
     Actor, Capabilities, Command, Generation, Report, ReportedState, Request, Resources, Sandbox, SandboxId,
     State, Timestamp,
@@ -12,13 +12,13 @@ use sandkeeper_statemachine::{
 use tokio::time::Instant;
 use tracing::debug;
 
-use super::Worker;
 use super::activity::{SuspensionTerms, needs_probing};
 use super::pending::{Finished, MAX_REPORTS};
+use super::{Retry, Worker};
 use crate::applier::reconcile::{Sent, SentKind};
 use crate::applier::wire;
 
-/// A command that an agent has not answered after this time is sent again; the wait doubles up to [`MAX_RETRY`].
+/// A command that an agent has not responded to after this time is sent again; the wait doubles up to [`MAX_RETRY`].
 pub(super) const RETRY: Duration = Duration::from_secs(2);
 /// The longest wait before a command is sent again.
 pub(super) const MAX_RETRY: Duration = Duration::from_secs(30);
@@ -75,21 +75,22 @@ impl Worker {
             return;
         }
         // A lease starts with an acknowledged heartbeat. Until then, its guard would treat it as expired.
-        let unleased = settings.lease.is_none() || self.acknowledged > 0;
-        let (true, Ok(expires_in_nanos)) = (unleased, self.remaining(sandbox)) else {
+        if settings.lease.is_some() && self.acknowledged == 0 {
+            self.undecided.insert(id.clone());
+            return;
+        }
+        let Ok(expires_in_nanos) = self.remaining(sandbox) else {
             self.undecided.insert(id.clone());
             return;
         };
-        let sandbox_id = id.to_string();
-        let expire_time = settings.expire_time.map(|time| time.0);
-        let lease = settings.lease;
+
         let SuspensionTerms { frozen, idle_timeout_millis } = settings.suspension;
         let update = v1::UpdateCommand {
-            sandbox_id,
+            sandbox_id: id.to_string(),
             generation,
             expires_in_nanos,
-            lease,
-            expire_time,
+            lease: settings.lease,
+            expire_time: settings.expire_time.map(|time| time.0),
             frozen,
             idle_timeout_millis,
             keep_probing: settings.keep_probing,
@@ -137,7 +138,7 @@ impl Worker {
         });
     }
 
-    /// Sends a command about a sandbox, and records it as sent.
+    /// Sends a command about a sandbox, and records it as sent. Returns whether it did both.
     pub(super) fn command(
         &mut self,
         id: &SandboxId,
@@ -151,12 +152,12 @@ impl Worker {
         };
         let Some(view) = &mut self.view else { return false };
         let again = view.sent.get(id).is_some_and(|sent| sent.what == what && sent.generation == generation);
-        let wait = match self.sent_at.get(id) {
-            Some((_, wait)) if again => (*wait * 2).min(MAX_RETRY),
+        let delay = match self.retries.get(id) {
+            Some(retry) if again => (retry.delay * 2).min(MAX_RETRY),
             _ => RETRY,
         };
         view.sent.insert(id.clone(), Sent { sequence, generation, what, overdue: false });
-        self.sent_at.insert(id.clone(), (Instant::now(), wait));
+        self.retries.insert(id.clone(), Retry { sent: Instant::now(), delay });
         true
     }
 

@@ -75,8 +75,8 @@ impl Eq for Steady {}
 pub(super) struct SteadySet(HashSet<Steady>);
 
 impl SteadySet {
-    pub(super) fn of(all: Vec<Steady>) -> Self {
-        Self(all.into_iter().collect())
+    pub(super) fn new(sandboxes: Vec<Steady>) -> Self {
+        Self(sandboxes.into_iter().collect())
     }
 
     /// In no particular order.
@@ -132,11 +132,11 @@ impl Worker {
                     && **endpoints == *status.endpoints
                     && *lease_revision == steady.lease_revision()
         );
-        if !runs
-            || view.sent.contains_key(id)
-            || self.settings.get(id) != Some(&settings)
-            || !self.activity.forget_if_plain(id, settings.suspension, settings.egress_digest)
-        {
+        if !runs || view.sent.contains_key(id) || self.settings.get(id) != Some(&settings) {
+            return;
+        }
+        let is_forgotten = self.activity.forget_if_plain(id, settings.suspension, settings.egress_digest);
+        if !is_forgotten {
             return;
         }
         remove_and_shrink(&mut view.actual, id);

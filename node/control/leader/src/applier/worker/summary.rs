@@ -39,7 +39,7 @@ impl Expectation {
 
 impl Worker {
     /// Asks for a summary, or for the inventory if a summary would save nothing.
-    pub(super) fn ask(&mut self, state: &State) {
+    pub(super) fn ask_for_sandboxes(&mut self, state: &State) {
         if !self.session.summarizes {
             return self.ask_for_inventory();
         }
@@ -60,7 +60,7 @@ impl Worker {
             return self.ask_for_inventory();
         }
         self.asked = self.send(Body::SummaryRequest(v1::SummaryRequest { sandbox_ids }));
-        let expectation = Expectation { steady: SteadySet::of(steady), dirty: Some(dirty) };
+        let expectation = Expectation { steady: SteadySet::new(steady), dirty: Some(dirty) };
         self.expectation = self.asked.map(|_| Box::new(expectation));
     }
 

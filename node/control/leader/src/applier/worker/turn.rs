@@ -45,8 +45,8 @@ impl Worker {
         });
     }
 
-    /// Whether it is this agent's turn. If not, queues it, and the worker resumes when the turn comes.
-    pub(super) fn has_turn(&mut self, state: &State) -> bool {
+    /// Returns whether it is this agent's turn. If not, queues it, and the worker resumes when the turn comes.
+    pub(super) fn request_turn(&mut self, state: &State) -> bool {
         match self.turn {
             Turn::Has { .. } => return true,
             Turn::Waiting { is_urgent } if is_urgent == self.is_urgent => return false,

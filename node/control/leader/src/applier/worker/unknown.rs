@@ -21,7 +21,7 @@ pub(super) struct Unknown {
 
 impl Unknown {
     /// The set after a new inventory. Even an empty set is published, so that clients can tell it from a missing one.
-    pub(super) fn of_new_inventory() -> Self {
+    pub(super) fn for_new_inventory() -> Self {
         Self { ids: BTreeSet::new(), unpublished: true }
     }
 

@@ -59,8 +59,15 @@ struct SentPlan {
     sequence: u64,
     /// The newest sequence that the agent has acknowledged since the last complete plan.
     acknowledged: u64,
-    /// When to send it again, and the delay that led to that time. `None` once the agent has acknowledged it.
-    resend: Option<(Instant, Duration)>,
+    /// `None` once the agent has acknowledged it.
+    resend: Option<Resend>,
+}
+
+/// When to send a plan again, and the delay that led to that time.
+#[derive(Clone, Copy)]
+struct Resend {
+    at: Instant,
+    delay: Duration,
 }
 
 struct Proposal {
@@ -125,7 +132,7 @@ impl VolumeSync {
     }
 
     fn schedule_retry(&mut self) {
-        let resend = self.sent.as_ref().and_then(|sent| sent.resend).map(|(at, _)| at);
+        let resend = self.sent.as_ref().and_then(|sent| sent.resend).map(|resend| resend.at);
         self.next_retry =
             self.proposed.values().filter_map(|proposal| proposal.repeat_at).chain(resend).min();
     }
@@ -158,6 +165,7 @@ impl Worker {
     /// Sends the plan if it has changed or is overdue, and proposes what follows from the inventory. Returns whether
     /// the agent has been sent what this state plans for the marked volumes.
     pub(super) fn sync_volumes(&mut self, state: &State) -> bool {
+        // It is taken out, so that the methods below can borrow it and the worker at once.
         let Some(mut volumes) = self.volumes.take() else { return false };
         if self.view.is_none() || state.cluster_version() < VOLUMES_SINCE || !self.is_registered(state) {
             volumes.reset();
@@ -169,7 +177,9 @@ impl Worker {
             self.propose(&mut volumes, state, ids);
             volumes.schedule_retry();
         }
-        self.volumes.insert(volumes).dirty.is_empty()
+        let is_sent = volumes.dirty.is_empty();
+        self.volumes = Some(volumes);
+        is_sent
     }
 
     /// Plans the marked volumes, and returns them. `None` if a partial plan will not do, or the outbox is full.
@@ -186,7 +196,7 @@ impl Worker {
         let changed = plan.changes_from(&sent.plan, &ids)?;
         if !changed.is_empty() {
             sent.sequence = self.send(Body::VolumePlan(plan.partial(&changed, sent.sequence)))?;
-            sent.resend.get_or_insert((now + RETRY, RETRY));
+            sent.resend.get_or_insert(Resend { at: now + RETRY, delay: RETRY });
             sent.plan.update(plan, &changed);
         }
         volumes.next_review.get_or_insert(now + REVIEW_AFTER);
@@ -212,20 +222,29 @@ impl Worker {
         let now = Instant::now();
         let delay = match volumes.sent.as_ref().filter(|sent| sent.plan == plan).map(|sent| sent.resend) {
             None => RETRY,
-            Some(Some((at, delay))) if at <= now => (delay * 2).min(MAX_RETRY),
+            Some(Some(Resend { at, delay })) if at <= now => (delay * 2).min(MAX_RETRY),
             Some(_) => return true,
         };
         let Some(sequence) = self.send(Body::VolumePlan(plan.complete())) else { return false };
-        volumes.sent = Some(SentPlan { plan, sequence, acknowledged: 0, resend: Some((now + delay, delay)) });
+        volumes.sent = Some(SentPlan {
+            plan,
+            sequence,
+            acknowledged: 0,
+            resend: Some(Resend { at: now + delay, delay }),
+        });
         true
     }
 
+    /// Submits the commands that follow from the inventory, except those that were submitted recently.
     fn propose(&self, volumes: &mut VolumeSync, state: &State, mut ids: BTreeSet<VolumeId>) {
         let agent = &self.session.spec.agent_id;
         let now = Instant::now();
         let wanted: HashMap<_, _> = proposals(state, agent, &volumes.inventory, &ids).into_iter().collect();
-        ids.retain(|id| volumes.inventory.copies_of(*id).any(|(copy, _)| wanted.contains_key(&copy.id)));
+        ids.retain(|id| {
+            volumes.inventory.copies_of(*id).any(|reported| wanted.contains_key(&reported.copy.id))
+        });
         volumes.salvaging = ids;
+        // A decided command is forgotten once it is due again, or no longer follows from the inventory.
         volumes.proposed.retain(|id, known| {
             known.repeat_at.is_none_or(|at| now < at && wanted.get(id) == Some(&known.command))
         });
@@ -278,7 +297,7 @@ impl Worker {
         let Some(sent) = &mut volumes.sent else { return };
         if wire.plan_sequence >= sent.sequence {
             sent.resend = None;
-        } else if let Some((at, delay)) =
+        } else if let Some(Resend { at, delay }) =
             sent.resend.as_mut().filter(|_| wire.plan_sequence > sent.acknowledged)
         {
             // The agent keeps up, although a newer plan is on its way.
@@ -293,7 +312,8 @@ impl Worker {
             return;
         }
         self.with_state(replica, size, |worker, state| {
-            let (Some(volumes), agent) = (&mut worker.volumes, &worker.session.spec.agent_id) else { return };
+            let Some(volumes) = &mut worker.volumes else { return };
+            let agent = &worker.session.spec.agent_id;
             let inventory = Inventory::decode(wire, agent, state);
             if let Some(problem) = &inventory.problem
                 && inventory.problem != volumes.inventory.problem
