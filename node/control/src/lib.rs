@@ -4,6 +4,7 @@
 //! The replicated core is `log`, `consensus` and `leader`. `ingress`, `api` and `maintenance` surround it.
 
 mod api_runtime;
+mod assembly;
 pub mod http;
 mod link;
 mod released;

@@ -114,7 +114,9 @@ impl Link {
             Path::Member { id, address } => {
                 self.raft.peers().client(address, Some(*id)).ok()?.clock(ClockRequest {}).await.ok()?;
             }
-            Path::Agent(session) => drop(session.ping(String::new(), sent + 2 * ROUND_TIMEOUT).await?),
+            Path::Agent(session) => {
+                session.ping(String::new(), sent + 2 * ROUND_TIMEOUT).await?;
+            }
         }
         Some(Probe { path: path.name(), round_trip: sent.elapsed() })
     }

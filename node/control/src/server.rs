@@ -8,25 +8,18 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use sandkeeper_async::try_blocking;
-use sandkeeper_control_api::agents::{AgentGate, members, prefetch};
-use sandkeeper_control_api::services::convert::Retention;
-use sandkeeper_control_api::services::{self, Api};
-use sandkeeper_control_consensus::clock::{self, Clocks};
+use sandkeeper_control_api::services;
+use sandkeeper_control_consensus::clock::Clocks;
 use sandkeeper_control_consensus::raft::bootstrap::{self, BootstrapError};
 use sandkeeper_control_consensus::raft::node::{Disk, RaftNode, StartError};
 use sandkeeper_control_consensus::raft::peer_service::PeerApi;
 use sandkeeper_control_consensus::security::{NodeSecurity, SecurityError};
-use sandkeeper_control_consensus::{disk, verification};
 use sandkeeper_control_ingress::bounds::{LEAST_FILES, open_files};
-use sandkeeper_control_ingress::pacing::Pacer;
-use sandkeeper_control_leader::applier::{VolumeStores, dispatch, losses};
 use sandkeeper_control_leader::commands::{CommandForwarder, Commands};
 use sandkeeper_control_leader::decider::{self, LeaderKnowledge};
 use sandkeeper_control_leader::secrets::{KeyFileError, Secrets};
-use sandkeeper_control_leader::sessions::{Sessions, Turns};
-use sandkeeper_control_leader::volume_store::StoreTasks;
+use sandkeeper_control_leader::sessions::Sessions;
 use sandkeeper_control_leader::waiters::Waiters;
-use sandkeeper_control_leader::{time_corrections, versions};
 use sandkeeper_control_log::storage::StorageError;
 use sandkeeper_control_log::storage::files::warn_if_shared;
 use sandkeeper_control_log::storage::identity::{self, NodeIdentity};
@@ -34,7 +27,6 @@ use sandkeeper_control_log::storage::lock::DataDirLock;
 use sandkeeper_control_log::storage::log::{LogOptions, LogStore, MemoryDisk};
 use sandkeeper_control_log::storage::snapshot::SnapshotStore;
 use sandkeeper_control_log::storage::space::DiskSpace;
-use sandkeeper_control_maintenance::scheduled_backups::ScheduledBackups;
 use sandkeeper_control_metrics::Metrics;
 use sandkeeper_control_settings::Config;
 use sandkeeper_transport::Listener;
@@ -47,8 +39,8 @@ use tokio_util::task::TaskTracker;
 use tracing::{info, warn};
 
 use crate::api_runtime::ApiRuntime;
+use crate::assembly::{Assembly, Servers};
 use crate::http;
-use crate::link::Link;
 
 /// The timeout for a shutdown: transferring leadership, ending streams and closing the log.
 const SHUTDOWN: Duration = Duration::from_secs(10);
@@ -112,6 +104,15 @@ pub enum ServerError {
     Fault(String),
 }
 
+/// The runtimes besides the calling one, which runs Raft, its peers and the decider.
+#[derive(Clone, Copy)]
+struct Runtimes<'a> {
+    /// Serves clients and agents, and runs the tasks that work for them.
+    api: &'a Handle,
+    /// Serves multiplexed writes.
+    writes: &'a Handle,
+}
+
 struct Listeners {
     api: Listener,
     peer: Listener,
@@ -126,7 +127,9 @@ async fn listen(on: &Handle, address: SocketAddr, what: &'static str) -> Result<
 
 /// Replaces port 0 in an advertised address with the port that the kernel chose for the listener.
 fn advertise_bound_port(advertised: &mut String, listener: &TcpListener) {
-    if let (Some(host), Ok(bound)) = (advertised.strip_suffix(":0"), listener.local_addr()) {
+    if let Some(host) = advertised.strip_suffix(":0")
+        && let Ok(bound) = listener.local_addr()
+    {
         *advertised = format!("{host}:{}", bound.port());
     }
 }
@@ -153,17 +156,17 @@ fn open_disk(config: &Config, memory: Option<&MemoryDisk>) -> Result<(DataDirLoc
     };
     // This also adds the checksum to an identity of an older version.
     identity.save(&config.data_dir)?;
-    let log = config.data_dir.join("log");
+    let log_dir = config.data_dir.join("log");
     // The log holds the node's votes and acknowledgements. Without it, the node would act as if it had made none.
-    if identity.cluster_id.is_some() && memory.is_none() && !LogStore::is_there(&log) {
+    if identity.cluster_id.is_some() && memory.is_none() && !LogStore::is_there(&log_dir) {
         let what = "it is missing, but this node was a cluster member (check that its disk is mounted)";
         return Err(
-            StorageError::CorruptLog { dir: log, key: "vote".to_owned(), what: what.to_owned() }.into()
+            StorageError::CorruptLog { dir: log_dir, key: "vote".to_owned(), what: what.to_owned() }.into()
         );
     }
     let log = match memory {
-        Some(disk) => LogStore::in_memory(disk, &log),
-        None => LogStore::open(&log, LogOptions::default())?,
+        Some(disk) => LogStore::in_memory(disk, &log_dir),
+        None => LogStore::open(&log_dir, LogOptions::default())?,
     };
     let snapshots = SnapshotStore::open(&config.data_dir.join("snapshots"))?;
     // A node that has only waited for its peers is still new.
@@ -192,7 +195,9 @@ pub fn simulate(
 ) -> BoxFuture<'static, Result<(), ServerError>> {
     Box::pin(async move {
         let listeners = Listeners { api, peer, http: None };
-        run_parts(config, listeners, Some(log), None, [&Handle::current(); 2], cancel).await
+        let runtime = Handle::current();
+        let runtimes = Runtimes { api: &runtime, writes: &runtime };
+        run_parts(config, listeners, Some(log), None, runtimes, cancel).await
     })
 }
 
@@ -210,14 +215,13 @@ async fn serve(mut config: Config, cancel: CancellationToken) -> Result<(), Serv
     let http = listen(api_runtime.handle(), config.listen_http, "metrics and health").await?;
     advertise_bound_port(&mut config.advertise_api, &api);
     advertise_bound_port(&mut config.advertise_peer, &peer);
-    let starting = http::starting(&http, api_runtime.handle());
-    let starting = starting.map_err(|source| ServerError::Listen {
+    let starting = http::starting(&http, api_runtime.handle()).map_err(|source| ServerError::Listen {
         address: config.listen_http,
         what: "health",
         source,
     })?;
     let listeners = Listeners { api: Listener::Tcp(api), peer: Listener::Tcp(peer), http: Some(http) };
-    let runtimes = [api_runtime.handle(), writes_runtime.handle()];
+    let runtimes = Runtimes { api: api_runtime.handle(), writes: writes_runtime.handle() };
     run_parts(config, listeners, None, Some(starting), runtimes, cancel).await
 }
 
@@ -227,19 +231,19 @@ async fn run_parts(
     listeners: Listeners,
     memory: Option<MemoryDisk>,
     starting: Option<DropGuard>,
-    runtimes: [&Handle; 2],
+    runtimes: Runtimes<'_>,
     cancel: CancellationToken,
 ) -> Result<(), ServerError> {
     let secrets = Secrets::load(&config).await?;
     let for_disk = config.clone();
     let opened = try_blocking(move || open_disk(&for_disk, memory.as_ref())).await;
     let (lock, disk) = opened.map_err(|error| ServerError::Fault(error.to_string()))??;
-    let log_stats = disk.log.clone();
+    let log = disk.log.clone();
     let raft = RaftNode::start(&config, disk).await?;
     info!(name = %config.name, node_id = raft.local().node_id, data_dir = %config.data_dir.display(), "started");
     drop(starting);
 
-    let parts = Parts::start(&config, &raft, listeners, log_stats, secrets, runtimes);
+    let parts = Parts::start(&config, &raft, listeners, log, secrets, runtimes);
     let ended = parts.watch(&config, &raft, &cancel).await;
     info!("this node is shutting down");
     let stopped = parts.stop(&raft).await;
@@ -256,203 +260,79 @@ struct Parts {
     /// Ends the decider and what serves peers.
     stop_core: CancellationToken,
     tasks: TaskTracker,
-    failures: tokio::sync::Mutex<JoinSet<Result<(), String>>>,
+    servers: tokio::sync::Mutex<Servers>,
 }
 
 impl Parts {
-    /// Raft, its peers and the decider run on the calling runtime. Multiplexed writes run on the second of `runtimes`, and
-    /// everything else on the first.
+    /// Starts everything but Raft, which runs already. The ports open last, when all that serves them runs.
     fn start(
         config: &Config,
         raft: &RaftNode,
         listeners: Listeners,
         log: LogStore,
         secrets: Secrets,
-        runtimes: [&Handle; 2],
+        runtimes: Runtimes<'_>,
     ) -> Self {
-        let [threads, writes] = runtimes;
         let stop_api = CancellationToken::new();
         let stop_core = CancellationToken::new();
         let tasks = TaskTracker::new();
         let mut servers = JoinSet::new();
-        let fatal = &raft.local().fatal;
-        let metrics = Arc::new(Metrics::new());
         let (queue, queued) = decider::queue();
-        let queued = queued.fed_by(threads).fed_by(writes).paced_by(threads);
-        let commands = Commands::new(queue.clone(), raft.clone(), stop_api.clone(), tasks.clone());
-        let knowledge = LeaderKnowledge::new(config.placement);
-        let clocks = Clocks::default();
-        let sessions = Sessions::new(config.max_tunnels);
+        let queued = queued.fed_by(runtimes.api).fed_by(runtimes.writes).paced_by(runtimes.api);
+        let node = Assembly {
+            config,
+            raft,
+            api_runtime: runtimes.api,
+            stop_api: &stop_api,
+            stop_core: &stop_core,
+            tasks: &tasks,
+            metrics: Arc::new(Metrics::new()),
+            commands: Commands::new(queue.clone(), raft.clone(), stop_api.clone(), tasks.clone()),
+            knowledge: LeaderKnowledge::new(config.placement),
+            clocks: Clocks::default(),
+            sessions: Sessions::new(config.max_tunnels),
+            secrets,
+            waiters: Waiters::default(),
+            volume_waiters: Waiters::default(),
+        };
 
         let forwarder = Arc::new(CommandForwarder::new(queue.clone(), stop_core.clone(), tasks.clone()));
-        let searcher = services::Searcher::new(raft, threads.clone());
+        let searcher = services::Searcher::new(raft, runtimes.api.clone());
         let peers = PeerApi::new(raft.clone(), forwarder, Arc::new(searcher.clone()))
-            .with_bounds(config.upload_timeout, metrics.ingress.clone())
-            .with_silence(Arc::new(sessions.clone()));
-        let context = decider::DeciderContext {
-            knowledge: knowledge.clone(),
-            metrics: Arc::clone(&metrics),
-            clocks: clocks.clone(),
-            disk: raft.disk_space().clone(),
-            cluster_version: raft.local().reads_version,
-            secured: raft.security().is_secured(),
-        };
-        tasks.spawn(fatal.essential(
-            "the clock survey",
-            clock::keep(raft.clone(), clocks.clone(), Arc::clone(&metrics), stop_core.clone()),
-        ));
-        let decides = decider::supervise(raft.clone(), queued, context, stop_core.clone());
-        let ended = stop_core.clone();
-        // Run it as a server, so that a panic stops the node. Otherwise it would lead but decide nothing.
-        servers.spawn(async move {
-            decides.await;
-            ended.cancelled().await;
-            Ok(())
-        });
-        tasks.spawn(
-            fatal.essential("the disk space watch", raft.disk_space().clone().watch(stop_core.clone())),
-        );
-        tasks.spawn(fatal.essential("the disk survey", disk::keep(raft.clone(), stop_core.clone())));
-        tasks.spawn(fatal.essential(
-            "the cluster version task",
-            versions::keep(raft.clone(), commands.clone(), stop_core.clone()),
-        ));
-        tasks.spawn(fatal.essential(
-            "the corrections of time",
-            time_corrections::keep(raft.clone(), clocks.clone(), commands.clone(), stop_core.clone()),
-        ));
-        tasks.spawn(fatal.essential(
-            "the digest comparison",
-            verification::run(raft.clone(), Arc::clone(&metrics), stop_api.clone()),
-        ));
+            .with_bounds(config.upload_timeout, node.metrics.ingress.clone())
+            .with_silence(Arc::new(node.sessions.clone()));
+        node.start_decider(queued, &mut servers);
+        node.start_upkeep();
+        let gate = node.start_agent_gate();
+        node.start_followers_of_the_state();
+        let pacer = node.start_link_probes();
+        let api = node.api(pacer, searcher);
+        node.start_backups(&api);
 
-        tasks.spawn_on(
-            fatal.essential("the secrets key reload", secrets.clone().reload(raft.clone(), stop_api.clone())),
-            threads,
-        );
-        let (members, following) = members::follow(raft.replica(), stop_api.clone());
-        tasks.spawn_on(fatal.essential("the member list task", following), threads);
-        let (template_images, following) = prefetch::follow(raft.replica().clone(), stop_api.clone());
-        tasks.spawn_on(fatal.essential("the prefetch task", following), threads);
-        let gate = AgentGate {
-            sessions: sessions.clone(),
-            commands: commands.clone(),
-            leads: raft.leadership(),
-            replica: raft.replica().clone(),
-            members,
-            template_images,
-            knowledge: knowledge.clone(),
-            metrics: Arc::clone(&metrics),
-            node: config.name.clone(),
-            lost_after: config.lost_after,
-            clocks: clocks.clone(),
-            orphan_grace: config.orphan_grace,
-            checkpoint_interval: config.checkpoint_interval,
-            turns: Turns::default(),
-            stores: VolumeStores::new(config.volume_store.as_ref()),
-            secrets: secrets.clone(),
-            stop: stop_api.clone(),
-            tasks: tasks.clone(),
-        };
-        let replica = raft.replica().clone();
-        let waiters = Waiters::default();
-        let volume_waiters = Waiters::default();
-        let wakes = dispatch::Wakes {
-            sessions: sessions.clone(),
-            leads: raft.leadership(),
-            waiters: waiters.clone(),
-            volume_waiters: volume_waiters.clone(),
-            metrics: Arc::clone(&metrics),
-        };
-        let follows = dispatch::run(raft.history().clone(), replica.clone(), wakes, stop_api.clone());
-        // Run it on the state machine's runtime, so that an irrelevant entry wakes no other thread.
-        tasks.spawn(fatal.essential("the dispatcher", follows));
-        tasks.spawn_on(fatal.essential("the history index", raft.clone().keep_index()), threads);
-        let losses = losses::run(
-            raft.leadership(),
-            replica,
-            sessions.clone(),
-            commands.clone(),
-            Arc::clone(&metrics),
-            config.lost_after,
-            stop_api.clone(),
-        );
-        tasks.spawn_on(fatal.essential("the lost agent detection", losses), threads);
-        let store_tasks = StoreTasks {
-            raft: raft.clone(),
-            commands: commands.clone(),
-            clocks: clocks.clone(),
-            metrics: Arc::clone(&metrics),
-            config: config.clone(),
-            knowledge,
-        };
-        tasks.spawn_on(fatal.essential("the volume store task", store_tasks.run(stop_api.clone())), threads);
-
-        let pacer = Pacer::default();
-        let link = Link {
-            raft: raft.clone(),
-            sessions: sessions.clone(),
-            pacer: pacer.clone(),
-            metrics: Arc::clone(&metrics),
-        };
-        // On Raft's runtime, a probe sees the delay that Raft sees, and not that of the API's threads.
-        tasks.spawn(
-            fatal.essential("the link probes", stop_api.clone().run_until_cancelled_owned(link.watch())),
-        );
-
-        let api = Api::new(services::Parts {
-            pacer,
-            raft: raft.clone(),
-            clocks: clocks.clone(),
-            commands: commands.clone(),
-            sessions: sessions.clone(),
-            metrics: Arc::clone(&metrics),
-            retention: Retention {
-                caller: config.request_retention,
-                server: config.server_request_retention,
-            },
-            volume_retention: config.volume_retention,
-            secrets,
-            issuing: services::Issuing::new(config),
-            upload_timeout: config.upload_timeout,
-            user_limits: config.user_limits.clone(),
-            activity_needs_grants: config.activity_needs_grants,
-            backups: config.backups.clone(),
-            searcher,
-            waiters,
-            volume_waiters,
-            stop: stop_api.clone(),
-        });
-        let backups = ScheduledBackups {
-            own: config.backups.clone(),
-            raft: raft.clone(),
-            api: api.clone(),
-            commands,
-            clocks,
-            metrics: Arc::clone(&metrics),
-        };
-        tasks.spawn_on(fatal.essential("the backup schedule", backups.run(stop_api.clone())), threads);
-        let peers =
-            peers.with_pages(Arc::new(services::PeerPages { api: api.clone(), threads: threads.clone() }));
-        let peers = peers.serve_on(listeners.peer, stop_core.clone());
+        let list_pages = services::PeerPages { api: api.clone(), threads: runtimes.api.clone() };
+        let peers = peers.with_pages(Arc::new(list_pages)).serve_on(listeners.peer, stop_core.clone());
         servers.spawn(async move { peers.await.map_err(|error| format!("serving peers failed: {error}")) });
-        let served = services::serve_with_runtime(listeners.api, api, gate, writes.clone(), stop_api.clone());
-        let served = async move { served.await.map_err(|error| format!("serving clients failed: {error}")) };
-        servers.spawn_on(served, threads);
-        let pages = http::Pages {
-            raft: raft.clone(),
-            sessions,
-            metrics,
-            log,
-            queue,
-            upload_timeout: config.upload_timeout,
-        };
+
+        let clients =
+            services::serve_with_runtime(listeners.api, api, gate, runtimes.writes.clone(), stop_api.clone());
+        let clients =
+            async move { clients.await.map_err(|error| format!("serving clients failed: {error}")) };
+        servers.spawn_on(clients, runtimes.api);
+
         if let Some(listener) = listeners.http {
+            let pages = http::Pages {
+                raft: raft.clone(),
+                sessions: node.sessions,
+                metrics: node.metrics,
+                log,
+                queue,
+                upload_timeout: config.upload_timeout,
+            };
             let served = http::serve(listener, pages, stop_api.clone());
             let served = async move { served.await.map_err(|error| format!("serving HTTP failed: {error}")) };
-            servers.spawn_on(served, threads);
+            servers.spawn_on(served, runtimes.api);
         }
-        Self { stop_api, stop_core, tasks, failures: tokio::sync::Mutex::new(servers) }
+        Self { stop_api, stop_core, tasks, servers: tokio::sync::Mutex::new(servers) }
     }
 
     /// Joins the cluster, and waits until the node is cancelled or fails.
@@ -469,13 +349,13 @@ impl Parts {
             // The node has joined, so this branch never completes.
             std::future::pending::<Result<(), BootstrapError>>().await
         };
-        let mut failures = self.failures.lock().await;
+        let mut servers = self.servers.lock().await;
         tokio::select! {
             () = cancel.cancelled() => Ok(()),
             entered = enter => entered.map_err(ServerError::from),
             error = bootstrap::locate_members(raft, &config.join) => Err(error.into()),
             reason = raft.fatal() => Err(ServerError::Fault(reason)),
-            Some(ended) = failures.join_next() => {
+            Some(ended) = servers.join_next() => {
                 let reason = match ended {
                     Ok(Ok(())) => "a server stopped unexpectedly".to_owned(),
                     Ok(Err(reason)) => reason,
@@ -497,7 +377,7 @@ impl Parts {
         let stopped = raft.shutdown(deadline).await;
         self.stop_core.cancel();
         self.tasks.close();
-        let mut servers = self.failures.into_inner();
+        let mut servers = self.servers.into_inner();
         let ends = async {
             self.tasks.wait().await;
             while servers.join_next().await.is_some() {}

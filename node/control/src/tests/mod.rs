@@ -35,8 +35,8 @@ fn reason(status: &Status) -> String {
     status.get_error_details().error_info().map(|info| info.reason.clone()).unwrap_or_default()
 }
 
-fn refused<T: std::fmt::Debug>(answer: Result<T, Status>, code: Code, why: &str) -> Status {
-    let status = answer.unwrap_err();
+fn refused<T: std::fmt::Debug>(response: Result<T, Status>, code: Code, why: &str) -> Status {
+    let status = response.unwrap_err();
     assert_eq!((status.code(), reason(&status).as_str()), (code, why), "{status}");
     status
 }
@@ -81,8 +81,8 @@ async fn a_snapshot_includes_entries_applied_before_the_request() {
 }
 
 async fn nothing_fits_without_agents(rig: &Rig) {
-    let answer = rig.sandboxes().create_sandbox(create("web")).await;
-    refused(answer, Code::ResourceExhausted, "NO_CAPACITY");
+    let response = rig.sandboxes().create_sandbox(create("web")).await;
+    refused(response, Code::ResourceExhausted, "NO_CAPACITY");
     let bad = v1::CreateSandboxRequest { name: "No".into(), exposed_ports: vec![0], ..create("web") };
     let status = refused(rig.sandboxes().create_sandbox(bad).await, Code::InvalidArgument, "INVALID");
     let details = status.get_error_details();
@@ -90,8 +90,8 @@ async fn nothing_fits_without_agents(rig: &Rig) {
     let fields: Vec<&str> = fields.iter().map(|violation| violation.field.as_str()).collect();
     assert_eq!(fields, ["name", "exposed_ports"]);
     let waits = v1::CreateSandboxRequest { wait_for_capacity: true, ..create("waits") };
-    let answer = rig.sandboxes().create_sandbox(waits).await.unwrap().into_inner();
-    assert_eq!(answer.sandbox.unwrap().phase(), v1::Phase::Pending);
+    let response = rig.sandboxes().create_sandbox(waits).await.unwrap().into_inner();
+    assert_eq!(response.sandbox.unwrap().phase(), v1::Phase::Pending);
 }
 
 async fn creates_are_exactly_once(rig: &Rig) {
@@ -152,16 +152,16 @@ async fn strong_creates_answer_when_it_runs_or_has_failed(rig: &Rig) {
     let again = rig.sandboxes().create_sandbox(strong("broken", agent::FAILS)).await;
     refused(again, Code::FailedPrecondition, "ROLLED_BACK");
 
-    let answer = loop {
+    let response = loop {
         let mut request = Request::new(strong("slow", NEVER_STARTS));
         request.set_timeout(Duration::from_millis(1500));
-        let answer = rig.sandboxes().create_sandbox(request).await;
+        let response = rig.sandboxes().create_sandbox(request).await;
         // On a busy machine the client may time out just before the response. The retry is the same create.
-        if answer.as_ref().err().map(Status::code) != Some(Code::Cancelled) {
-            break answer;
+        if response.as_ref().err().map(Status::code) != Some(Code::Cancelled) {
+            break response;
         }
     };
-    let status = refused(answer, Code::DeadlineExceeded, "NOT_RUNNING_YET");
+    let status = refused(response, Code::DeadlineExceeded, "NOT_RUNNING_YET");
     assert!(status.message().contains("ALLOCATED") && status.message().contains("create-slow"), "{status}");
 }
 
@@ -272,11 +272,11 @@ async fn commands_run_through_the_agent(rig: &Rig) {
     let stdin = Message::Input(v1::ExecInput { input: Some(Input::Stdin("hello".into())) });
     // Ending the request stream closes the command's input.
     let requests = [request(start("web", "echo")), request(stdin.clone())];
-    let answers = rig.sandboxes().exec_sandbox(tokio_stream::iter(requests)).await.unwrap();
-    let mut answers = answers.into_inner();
+    let responses = rig.sandboxes().exec_sandbox(tokio_stream::iter(requests)).await.unwrap();
+    let mut responses = responses.into_inner();
     let mut said = Vec::new();
-    while let Some(answer) = timeout(LONG, answers.message()).await.unwrap().unwrap() {
-        said.push(answer.output.unwrap().output.unwrap());
+    while let Some(response) = timeout(LONG, responses.message()).await.unwrap().unwrap() {
+        said.push(response.output.unwrap().output.unwrap());
     }
     let [Output::Started(_), Output::Stdout(bytes), Output::Exited(exited)] = &said[..] else {
         panic!("{said:?}")
@@ -284,8 +284,8 @@ async fn commands_run_through_the_agent(rig: &Rig) {
     assert_eq!((&bytes[..], exited.exit_code), (&b"hello"[..], 7));
 
     let refusal = async |message, code, why: &str| {
-        let answer = rig.sandboxes().exec_sandbox(tokio_stream::once(request(message))).await;
-        refused(answer, code, why)
+        let response = rig.sandboxes().exec_sandbox(tokio_stream::once(request(message))).await;
+        refused(response, code, why)
     };
     refusal(start("none", "echo"), Code::NotFound, "SANDBOX_NOT_FOUND").await;
     refusal(start("web", agent::MISSING), Code::FailedPrecondition, "PROGRAM_NOT_FOUND").await;

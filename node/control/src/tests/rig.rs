@@ -155,13 +155,13 @@ impl Rig {
         let request = ServerReflectionRequest { host: String::new(), message_request: Some(request) };
         let requests = tokio_stream::once(request).chain(tokio_stream::empty());
         let mut client = ServerReflectionClient::new(self.channel.clone());
-        let mut answers = client.server_reflection_info(requests).await.unwrap().into_inner();
-        answers.message().await.unwrap().unwrap().message_response.unwrap()
+        let mut responses = client.server_reflection_info(requests).await.unwrap().into_inner();
+        responses.message().await.unwrap().unwrap().message_response.unwrap()
     }
 
     pub(super) async fn reflected_services(&self) -> Vec<String> {
-        let answer = self.reflect(MessageRequest::ListServices(String::new())).await;
-        let MessageResponse::ListServicesResponse(list) = answer else { panic!("{answer:?}") };
+        let response = self.reflect(MessageRequest::ListServices(String::new())).await;
+        let MessageResponse::ListServicesResponse(list) = response else { panic!("{response:?}") };
         list.service.into_iter().map(|service| service.name).collect()
     }
 
@@ -170,10 +170,10 @@ impl Rig {
         let mut stream = TcpStream::connect(self.config.listen_http).await.unwrap();
         let request = format!("GET {path} HTTP/1.1\r\nhost: n1\r\nconnection: close\r\n\r\n");
         stream.write_all(request.as_bytes()).await.unwrap();
-        let mut answer = String::new();
-        timeout(LONG, stream.read_to_string(&mut answer)).await.unwrap().unwrap();
-        let status = answer.split(' ').nth(1).unwrap().parse().unwrap();
-        (status, answer)
+        let mut response = String::new();
+        timeout(LONG, stream.read_to_string(&mut response)).await.unwrap().unwrap();
+        let status = response.split(' ').nth(1).unwrap().parse().unwrap();
+        (status, response)
     }
 
     /// Waits until the metrics have this line.

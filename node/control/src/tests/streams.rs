@@ -18,7 +18,7 @@ use super::{LONG, refused};
 /// A client that sends raw messages.
 struct Raw {
     out: mpsc::Sender<v1::CreateSandboxesRequest>,
-    answers: Streaming<v1::CreateSandboxesResponse>,
+    responses: Streaming<v1::CreateSandboxesResponse>,
 }
 
 fn client_id(number: u128) -> String {
@@ -40,8 +40,8 @@ fn named(name: &str) -> v1::CreateSandboxRequest {
 impl Raw {
     async fn start(rig: &Rig) -> Self {
         let (out, requests) = mpsc::channel(64);
-        let answers = rig.sandboxes().create_sandboxes(ReceiverStream::new(requests)).await.unwrap();
-        Self { out, answers: answers.into_inner() }
+        let responses = rig.sandboxes().create_sandboxes(ReceiverStream::new(requests)).await.unwrap();
+        Self { out, responses: responses.into_inner() }
     }
 
     /// Opens a stream as the client `number`.
@@ -58,39 +58,39 @@ impl Raw {
     }
 
     async fn next(&mut self) -> Result<In, Status> {
-        let message = timeout(LONG, self.answers.message()).await.expect("an answer");
+        let message = timeout(LONG, self.responses.message()).await.expect("an answer");
         Ok(message?.expect("the stream goes on").message.unwrap())
     }
 
     /// Returns the stream's final status.
     async fn end(mut self) -> Result<(), Status> {
         loop {
-            match timeout(LONG, self.answers.message()).await.expect("an end")? {
+            match timeout(LONG, self.responses.message()).await.expect("an end")? {
                 Some(_) => {}
                 None => return Ok(()),
             }
         }
     }
 
-    async fn answer(&mut self) -> v1::StreamedAnswer {
+    async fn response(&mut self) -> v1::StreamedAnswer {
         match self.next().await.unwrap() {
-            In::Answer(answer) => answer,
+            In::Answer(response) => response,
             other @ In::Opened(_) => panic!("{other:?}"),
         }
     }
 
     /// The sandbox id in the next response, and whether that response is a replay.
     async fn made(&mut self, sequence: u64) -> (String, bool) {
-        let answer = self.answer().await;
-        assert_eq!(answer.sequence, sequence);
-        let Some(Answered::Created(created)) = answer.result else { panic!("{answer:?}") };
+        let response = self.response().await;
+        assert_eq!(response.sequence, sequence);
+        let Some(Answered::Created(created)) = response.result else { panic!("{response:?}") };
         (created.sandbox.unwrap().sandbox_id, created.duplicate)
     }
 
     async fn refusal(&mut self, sequence: u64) -> v1::CallRefusal {
-        let answer = self.answer().await;
-        assert_eq!(answer.sequence, sequence);
-        let Some(Answered::Refusal(refusal)) = answer.result else { panic!("{answer:?}") };
+        let response = self.response().await;
+        assert_eq!(response.sequence, sequence);
+        let Some(Answered::Refusal(refusal)) = response.result else { panic!("{response:?}") };
         refusal
     }
 }
@@ -114,9 +114,9 @@ async fn a_client_that_has_ended_its_stream_is_forgotten_soon() {
     let filter = v1::EventFilter { types: vec![v1::EventType::RequestsPruned.into()], ..Default::default() };
     let watch = v1::WatchEventsRequest { from_revision: 1, filter: Some(filter), ..Default::default() };
     let mut forgotten = rig.events().watch_events(watch).await.unwrap().into_inner();
-    let Raw { out, mut answers } = Raw::open(&rig, 1, false).await;
+    let Raw { out, mut responses } = Raw::open(&rig, 1, false).await;
     drop(out);
-    assert!(timeout(LONG, answers.message()).await.unwrap().unwrap().is_none());
+    assert!(timeout(LONG, responses.message()).await.unwrap().unwrap().is_none());
     let pruned = async { while forgotten.message().await.unwrap().unwrap().events.is_empty() {} };
     timeout(LONG, pruned).await.expect("it is remembered for longer than it may come back");
     let raw = Raw::start(&rig).await;
@@ -169,7 +169,7 @@ async fn creates_are_exactly_once_by_their_sequence(rig: &Rig) {
     raw.send(asked(3, 2, named("three"))).await;
     refused(raw.end().await, Code::Aborted, "STREAM_SUPERSEDED");
     drop(next.out);
-    let end = timeout(LONG, next.answers.message()).await.unwrap().unwrap();
+    let end = timeout(LONG, next.responses.message()).await.unwrap().unwrap();
     assert!(end.is_none(), "it ends when the client has said all, and has all answers");
 }
 
@@ -191,7 +191,7 @@ async fn a_slow_client_holds_up_nobody(rig: &Rig) {
     }
     let mut sequences: Vec<u64> = Vec::new();
     while sequences.len() < count as usize {
-        sequences.push(slow.answer().await.sequence);
+        sequences.push(slow.response().await.sequence);
     }
     sending.await.unwrap();
     sequences.sort_unstable();

@@ -14,9 +14,9 @@ use super::*;
 /// Makes a checkpoint of web.home, and returns the name of its manifest.
 async fn save(rig: &Rig, agent: &mut VolumeAgent) -> String {
     let mut volumes = rig.volumes();
-    let (answer, data) =
+    let (response, data) =
         tokio::join!(volumes.checkpoint_volume(checkpoint("web.home")), agent.checkpoint("web.home"));
-    let volume = answer.unwrap().into_inner().volume.unwrap();
+    let volume = response.unwrap().into_inner().volume.unwrap();
     assert_eq!((&volume.last_checkpoint.unwrap().name, volume.checkpoint_pending), (&data.name, false));
     data.name
 }

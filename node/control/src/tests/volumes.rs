@@ -51,8 +51,8 @@ async fn checkpoint_requests(rig: &Rig, volume: &str) -> usize {
     rig.events().list_events(request).await.unwrap().into_inner().events.len()
 }
 
-fn invalid_fields<T: std::fmt::Debug>(answer: Result<T, Status>) -> Vec<String> {
-    let details = refused(answer, Code::InvalidArgument, "INVALID").get_error_details();
+fn invalid_fields<T: std::fmt::Debug>(response: Result<T, Status>) -> Vec<String> {
+    let details = refused(response, Code::InvalidArgument, "INVALID").get_error_details();
     details.bad_request().unwrap().field_violations.iter().map(|found| found.field.clone()).collect()
 }
 
@@ -272,13 +272,13 @@ async fn nothing_about_volumes_is_accepted_or_sent_before_cluster_version_5() {
     let data = v1::CreateVolumeRequest { name: "data".into(), ..Default::default() };
     let fork =
         v1::ForkSandboxRequest { r#ref: Some(by_name("web")), name: "copy".into(), ..Default::default() };
-    for answer in [
+    for response in [
         rig.volumes().create_volume(data).await.map(drop),
         rig.sandboxes().create_sandbox(with_home("db")).await.map(drop),
         rig.sandboxes().stop_sandbox(stop_request("web")).await.map(drop),
         rig.sandboxes().fork_sandbox(fork).await.map(drop),
     ] {
-        let status = refused(answer, Code::FailedPrecondition, "FAILED_PRECONDITION");
+        let status = refused(response, Code::FailedPrecondition, "FAILED_PRECONDITION");
         assert!(status.message().contains("needs cluster version 5"), "{status}");
     }
 
