@@ -2,7 +2,7 @@
 
 use std::io;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -11,6 +11,7 @@ use sandkeeper_agent_base::boottime::BootTime;
 use sandkeeper_agent_base::files::{self, Durability, FileFault};
 use sandkeeper_agent_base::lease::LeaseTerms;
 use sandkeeper_agent_base::spec::{Environment, SandboxSpec};
+use sandkeeper_system::unix_time;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
@@ -211,15 +212,21 @@ pub enum Outcome {
 
 impl ShimProcess {
     /// The process with this id, if there is one. Reads /proc.
-    pub fn of(pid: i32) -> Option<Self> {
+    pub fn find(pid: i32) -> Option<Self> {
         let stat = Process::new(pid).and_then(|process| process.stat()).ok()?;
         Some(Self { version: VERSION, pid, start_ticks: stat.starttime, thaws: true })
+    }
+
+    /// The earlier name of [`Self::find`].
+    pub fn of(pid: i32) -> Option<Self> {
+        Self::find(pid)
     }
 
     /// Whether it has not exited. Reads /proc.
     pub fn is_running(&self) -> bool {
         let stat = Process::new(self.pid).and_then(|process| process.stat());
         stat.is_ok_and(|stat| {
+            // A process shows as a zombie once its main thread has exited, even if other threads still run.
             stat.starttime == self.start_ticks && (stat.state != 'Z' || stat.num_threads > 1)
         })
     }
@@ -264,8 +271,7 @@ impl Instructions {
 impl ExitRecord {
     /// A record with the current time, for a workload that exited by itself.
     pub fn now(outcome: Outcome) -> Self {
-        let since = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-        let unix_nanos = u64::try_from(since.as_nanos()).unwrap_or(u64::MAX);
+        let unix_nanos = u64::try_from(unix_time::now().as_nanos()).unwrap_or(u64::MAX);
         Self {
             version: VERSION,
             outcome,
@@ -281,6 +287,11 @@ impl SandboxDir {
     /// The directory at this path.
     pub fn new(path: PathBuf) -> Self {
         Self(path)
+    }
+
+    /// The directory that has this file, such as `spec.json`.
+    pub(crate) fn containing(file: &Path) -> Self {
+        Self(file.parent().unwrap_or(Path::new("/")).to_owned())
     }
 
     /// Its path.

@@ -37,9 +37,9 @@ use super::watch::this_process;
 use super::{StageError, files};
 
 /// The most connections of a sandbox at once; more wait in the kernel's queue. Each has two sockets and two buffers.
-const CONNECTIONS: usize = 4_096;
+const MAX_CONNECTIONS: usize = 4_096;
 /// The buffer size in bytes. All connections together use at most 128 MiB.
-const BUFFER: usize = 16 * 1024;
+const BUFFER_BYTES: usize = 16 * 1024;
 /// The listen backlog, a common value for servers.
 const BACKLOG: i32 = 1_024;
 /// The sandbox is on this host, so it responds or refuses at once unless its backlog is full.
@@ -47,7 +47,7 @@ const DIAL_DEADLINE: Duration = Duration::from_secs(10);
 /// The idle time before keepalive probes, which free the slots of vanished peers.
 const KEEPALIVE: Duration = Duration::from_secs(60);
 /// The delay after an accept fails for lack of memory or descriptors.
-const PAUSE: Duration = Duration::from_millis(50);
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
 /// The user `nobody`. The forwarder handles untrusted peers, and needs no privileges once its ports are open.
 const NOBODY: u32 = 65_534;
 
@@ -73,10 +73,10 @@ pub struct Forwarding {
 
 /// Forwards until the sandbox or the agent ends it.
 pub(super) fn run(spec_path: &Path) -> Result<(), StageError> {
-    setsid().map_err(StageError::of("cannot create a session"))?;
+    setsid().map_err(StageError::context("cannot create a session"))?;
     let spec: Forwarding = files::read(spec_path)
         .and_then(|spec| spec.ok_or_else(|| io::ErrorKind::NotFound.into()))
-        .map_err(StageError::of("cannot read the forwarding configuration"))?;
+        .map_err(StageError::context("cannot read the forwarding configuration"))?;
     files::write(&spec.process, &this_process()?, Durability::UntilReboot)?;
     let Err(error) = prepare(&spec).and_then(|listeners| serve(listeners, spec.address));
     notify_agent(&format!("failed {error}").replace('\n', " "));
@@ -88,7 +88,11 @@ fn notify_agent(line: &str) {
     let _ = writeln!(io::stdout(), "{line}");
 }
 
-type Listener = (std::net::TcpListener, u16);
+/// An open port of the host.
+struct Listener {
+    socket: std::net::TcpListener,
+    sandbox_port: u16,
+}
 
 /// Opens the ports, enters the bridge's namespace, and drops all privileges.
 fn prepare(spec: &Forwarding) -> Result<Vec<Listener>, StageError> {
@@ -100,16 +104,16 @@ fn prepare(spec: &Forwarding) -> Result<Vec<Listener>, StageError> {
             let why = if taken { " is in use by another program" } else { " cannot be opened" };
             StageError { what: format!("host port {host_port}{why}"), cause }
         })?;
-        listeners.push((listener, *port));
+        listeners.push(Listener { socket: listener, sandbox_port: *port });
     }
     let until = open_until(&spec.until)?;
     let from = File::open(&spec.from)
-        .map_err(StageError::of(format!("cannot open the network namespace {}", spec.from.display())))?;
-    setns(from, CloneFlags::CLONE_NEWNET).map_err(StageError::of("cannot enter the agent's network"))?;
-    let nobody = (Uid::from_raw(NOBODY), Gid::from_raw(NOBODY));
-    let dropped = setgroups(&[])
-        .and_then(|()| setresgid(nobody.1, nobody.1, nobody.1))
-        .and_then(|()| setresuid(nobody.0, nobody.0, nobody.0));
+        .map_err(StageError::context(format!("cannot open the network namespace {}", spec.from.display())))?;
+    setns(from, CloneFlags::CLONE_NEWNET).map_err(StageError::context("cannot enter the agent's network"))?;
+    let uid = Uid::from_raw(NOBODY);
+    let gid = Gid::from_raw(NOBODY);
+    let dropped =
+        setgroups(&[]).and_then(|()| setresgid(gid, gid, gid)).and_then(|()| setresuid(uid, uid, uid));
     // The user namespace of an agent without root may lack that user. Its root is an ordinary user of the host.
     let is_ordinary = || {
         std::fs::read_to_string("/proc/self/uid_map")
@@ -118,19 +122,19 @@ fn prepare(spec: &Forwarding) -> Result<Vec<Listener>, StageError> {
     dropped
         .or_else(|error| if is_ordinary() { Ok(()) } else { Err(error) })
         .and_then(|()| prctl::set_no_new_privs())
-        .map_err(StageError::of("cannot drop root privileges"))?;
+        .map_err(StageError::context("cannot drop root privileges"))?;
     std::thread::Builder::new()
         .name("until the end".to_owned())
         .spawn(move || wait_until(&until))
-        .map_err(StageError::of("cannot start a thread"))?;
+        .map_err(StageError::context("cannot start a thread"))?;
     Ok(listeners)
 }
 
 fn raise_limit() -> Result<(), StageError> {
     let failed = "cannot raise the open file limit";
-    let (_, most) = getrlimit(Resource::RLIMIT_NOFILE).map_err(StageError::of(failed))?;
-    let needed = 2 * CONNECTIONS as u64 + 256;
-    setrlimit(Resource::RLIMIT_NOFILE, needed.min(most), most).map_err(StageError::of(failed))
+    let (_, hard) = getrlimit(Resource::RLIMIT_NOFILE).map_err(StageError::context(failed))?;
+    let needed = 2 * MAX_CONNECTIONS as u64 + 256;
+    setrlimit(Resource::RLIMIT_NOFILE, needed.min(hard), hard).map_err(StageError::context(failed))
 }
 
 /// Without an `address`, listens on all of the host's: dual-stack with IPv6, and otherwise IPv4 only.
@@ -159,7 +163,7 @@ fn open_until(fifo: &Path) -> Result<File, StageError> {
         .read(true)
         .custom_flags(OFlag::O_NONBLOCK.bits())
         .open(fifo)
-        .map_err(StageError::of(format!("cannot open {}", fifo.display())))
+        .map_err(StageError::context(format!("cannot open {}", fifo.display())))
 }
 
 /// The kernel reports a hangup once a FIFO has had a writer and lost it. Its data is left for the agent to read.
@@ -179,13 +183,14 @@ fn serve(listeners: Vec<Listener>, address: Ipv4Addr) -> Result<std::convert::In
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
-        .map_err(StageError::of("cannot start the async runtime"))?;
+        .map_err(StageError::context("cannot start the async runtime"))?;
     runtime.block_on(async {
-        let slots = Arc::new(Semaphore::new(CONNECTIONS));
+        let slots = Arc::new(Semaphore::new(MAX_CONNECTIONS));
         let mut ports = JoinSet::new();
-        for (listener, port) in listeners {
-            let listener = TcpListener::from_std(listener).map_err(StageError::of("cannot use a socket"))?;
-            ports.spawn(accept(listener, SocketAddrV4::new(address, port), Arc::clone(&slots)));
+        for Listener { socket, sandbox_port } in listeners {
+            let listener =
+                TcpListener::from_std(socket).map_err(StageError::context("cannot use a socket"))?;
+            ports.spawn(accept(listener, SocketAddrV4::new(address, sandbox_port), Arc::clone(&slots)));
         }
         notify_agent("listening");
         match ports.join_next().await {
@@ -208,18 +213,18 @@ async fn accept(
         match listener.accept().await {
             Ok((client, _)) => {
                 tokio::spawn(async move {
-                    carry(client, sandbox).await;
+                    relay(client, sandbox).await;
                     drop(slot);
                 });
             }
-            Err(_) => sleep(PAUSE).await,
+            Err(_) => sleep(ACCEPT_RETRY_DELAY).await,
         }
     }
 }
 
 /// Copies both ways until both directions are closed. A half-close is passed on. So is a reset, so that no peer
 /// mistakes a truncated stream for a complete one.
-async fn carry(mut client: TcpStream, sandbox: SocketAddrV4) {
+async fn relay(mut client: TcpStream, sandbox: SocketAddrV4) {
     let Ok(Ok(mut server)) = timeout(DIAL_DEADLINE, TcpStream::connect(sandbox)).await else {
         reset(&client);
         return;
@@ -230,7 +235,7 @@ async fn carry(mut client: TcpStream, sandbox: SocketAddrV4) {
         let _ = stream.set_nodelay(true);
         let _ = SockRef::from(stream).set_tcp_keepalive(&keepalive);
     }
-    if copy_bidirectional_with_sizes(&mut client, &mut server, BUFFER, BUFFER).await.is_err() {
+    if copy_bidirectional_with_sizes(&mut client, &mut server, BUFFER_BYTES, BUFFER_BYTES).await.is_err() {
         reset(&client);
         reset(&server);
     }

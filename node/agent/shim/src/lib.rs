@@ -31,34 +31,21 @@
 )]
 
 pub mod cgroup;
-mod cgroup_tree;
-mod children;
 pub mod container;
 mod container_spec;
-mod delegation;
-pub mod download;
 pub mod enter;
 mod files;
-pub mod fork_client;
-mod fork_server;
+mod forking;
 mod forward;
 pub mod freezer;
-mod guard;
 mod marked;
-mod mounts;
-pub mod nesting;
-mod oom;
-mod output;
-pub mod rootless;
+mod mountinfo;
 pub mod runner;
 pub mod seal;
 mod second_stage;
-pub mod shown_limits;
 pub mod small_program;
-mod socket;
 mod supervise;
 pub mod supervisor;
-mod thawing;
 mod watch;
 
 use std::ffi::OsString;
@@ -66,15 +53,17 @@ use std::io::{self, Write};
 use std::path::Path;
 use std::process::ExitCode;
 
+pub use container::{download, nesting, rootless, shown_limits};
 pub use files::{
     Bind, ExitRecord, GuardSpec, Instructions, Outcome, SandboxDir, ShimProcess, ShimSpec, TaskRecord,
     VERSION, VolumeMounts, read as read_record, write as write_record,
 };
+pub use forking::client as fork_client;
+pub use forking::socket::{Received, receive, receive_any, send};
 pub use forward::Forwarding;
-pub use marked::{kill_marked, marked_outside, members, members_given};
+pub use marked::{Member, find_members, kill_marked, marked_outside, members_given};
 use sandkeeper_agent_base::files::FileFault;
 pub use second_stage::timers_of_sandboxes;
-pub use socket::{receive_any, send};
 pub use watch::{HOST_SHUT_DOWN, Watch};
 
 /// The first argument of the shim.
@@ -130,7 +119,8 @@ impl From<FileFault> for StageError {
 }
 
 impl StageError {
-    fn of<E: Into<io::Error>>(what: impl Into<String>) -> impl FnOnce(E) -> Self {
+    /// For `map_err`. `what` reads like "cannot create a pipe".
+    fn context<E: Into<io::Error>>(what: impl Into<String>) -> impl FnOnce(E) -> Self {
         move |cause| Self { what: what.into(), cause: cause.into() }
     }
 }
@@ -158,6 +148,7 @@ pub fn run(args: impl IntoIterator<Item = OsString>) -> Option<ExitCode> {
     }
     let mut args = args.into_iter().skip(1);
     let stage = args.next()?;
+    // Any other first argument is for the command line. A stage with wrong arguments gets the usage below.
     let stages = [
         SHIM, GUARD, FORWARD, ENTER, GUEST, PROBE, SERVER, RELAY, STEP, RUNNER, MARKED, REMOVE, PIN,
         NAMESPACES, RESUME,
@@ -168,7 +159,7 @@ pub fn run(args: impl IntoIterator<Item = OsString>) -> Option<ExitCode> {
         (PROBE, Some(dir), None, None) => container::probe(Path::new(&dir)).map(|()| ExitCode::SUCCESS),
         (MARKED, Some(id), Some(generation), None) => marked::print(&id, &generation)
             .map(|()| ExitCode::SUCCESS)
-            .map_err(StageError::of("cannot list processes")),
+            .map_err(StageError::context("cannot list processes")),
         (REMOVE, Some(dir), None, None) => {
             rootless::remove_inside(Path::new(&dir)).map(|()| ExitCode::SUCCESS)
         }
@@ -183,20 +174,21 @@ pub fn run(args: impl IntoIterator<Item = OsString>) -> Option<ExitCode> {
         }
         (PIN, Some(cpus), None, None) => shown_limits::cpus::pin_first_process(&cpus.to_string_lossy())
             .map(|()| ExitCode::SUCCESS)
-            .map_err(StageError::of("cannot set the CPU affinity")),
+            .map_err(StageError::context("cannot set the CPU affinity")),
         (NAMESPACES, None, ..) => nesting::namespaces::hold()
             .map(|()| ExitCode::SUCCESS)
-            .map_err(StageError::of("cannot create a user namespace")),
+            .map_err(StageError::context("cannot create a user namespace")),
         (ENTER, None, ..) => enter::run_outside().map(|()| ExitCode::SUCCESS),
-        (SERVER, Some(_), None, None) => match fork_server::run() {
-            Ok(Some(copy)) => return run(copy).or(Some(ExitCode::FAILURE)),
+        (SERVER, Some(_), None, None) => match forking::server::run() {
+            // This is a forked child, which continues as if it had been started with these arguments.
+            Ok(Some(child_args)) => return run(child_args).or(Some(ExitCode::FAILURE)),
             served => served.map(|_| ExitCode::SUCCESS),
         },
         (SHIM, Some(flag), Some(spec), None) if flag == "--spec" => {
             supervise::run(Path::new(&spec)).map(|()| ExitCode::SUCCESS)
         }
         (GUARD, Some(flag), Some(spec), None) if flag == "--spec" => {
-            guard::run(Path::new(&spec)).map(|()| ExitCode::SUCCESS)
+            container::guard::run(Path::new(&spec)).map(|()| ExitCode::SUCCESS)
         }
         (FORWARD, Some(flag), Some(spec), None) if flag == "--spec" => {
             forward::run(Path::new(&spec)).map(|()| ExitCode::SUCCESS)

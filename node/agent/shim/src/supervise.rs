@@ -13,19 +13,20 @@ use nix::sys::signal::{SigSet, Signal, kill, killpg};
 use nix::unistd::{Pid, setsid};
 use rustix::process::WaitOptions;
 
-use super::children::{clear, next_ended};
-use super::second_stage::{self, FAILED, UNABLE};
-use super::thawing::{self, Thawing};
-use super::watch::{Watch, Workload, notify_agent, there, this_process};
-use super::{Outcome, SandboxDir, ShimSpec, StageError, container, kill_marked, seal};
+use crate::cgroup::Group;
+use crate::forking::children::{kill_remaining, reap_next};
+use crate::second_stage::{self, FAILED, UNABLE};
+use crate::watch::thawing::{self, Thawing};
+use crate::watch::{Watch, Workload, WorkloadExit, notify_agent, required, this_process};
+use crate::{Outcome, SandboxDir, ShimSpec, StageError, container, kill_marked, seal};
 
 /// Runs the sandbox whose `spec.json` this is, from its start to its end.
 pub(super) fn run(spec_path: &Path) -> Result<(), StageError> {
-    SigSet::all().thread_set_mask().map_err(StageError::of("cannot block signals"))?;
-    setsid().map_err(StageError::of("cannot create a session"))?;
-    prctl::set_child_subreaper(true).map_err(StageError::of("cannot become a subreaper"))?;
-    let dir = SandboxDir::new(spec_path.parent().unwrap_or(Path::new("/")).to_owned());
-    let spec = there(dir.read_spec(), "spec.json")?;
+    SigSet::all().thread_set_mask().map_err(StageError::context("cannot block signals"))?;
+    setsid().map_err(StageError::context("cannot create a session"))?;
+    prctl::set_child_subreaper(true).map_err(StageError::context("cannot become a subreaper"))?;
+    let dir = SandboxDir::containing(spec_path);
+    let spec = required(dir.read_spec(), "spec.json")?;
     dir.write_process(&this_process()?)?;
     let mut watch = Watch::new(&dir, &spec.lease_file, &spec.boot_id)?;
     if watch.is_too_late() {
@@ -35,13 +36,13 @@ pub(super) fn run(spec_path: &Path) -> Result<(), StageError> {
     for group in &spec.groups {
         group
             .make()
-            .map_err(StageError::of(format!("cannot create control group {}", group.path.display())))?;
+            .map_err(StageError::context(format!("cannot create control group {}", group.path.display())))?;
     }
-    let (outcome, out_of_memory) = match &spec.container {
+    let WorkloadExit { outcome, out_of_memory } = match &spec.container {
         Some(container) => container::run(&dir, &spec, container, &mut watch)?,
         None => run_process(&dir, &spec, &mut watch)?,
     };
-    let out_of_memory = out_of_memory && !watch.has_ended_it();
+    let out_of_memory = out_of_memory && !watch.has_begun_stop();
     for group in &spec.groups {
         // The agent retries when the sandbox is removed, and reports a failure then.
         let _ = group.remove();
@@ -55,17 +56,13 @@ pub(super) fn run(spec_path: &Path) -> Result<(), StageError> {
     if let Some(layer) = seal::layer_dir(&spec).filter(|_| watch.is_interrupted()) {
         seal::begin(layer)
             .and_then(|pending| seal::complete(pending.into_iter().collect()))
-            .map_err(StageError::of("cannot sync the container's files"))?;
+            .map_err(StageError::context("cannot sync the container's files"))?;
     }
     Ok(())
 }
 
-/// Runs a process sandbox until none of its processes is left. Also returns whether it ran out of memory.
-fn run_process(
-    dir: &SandboxDir,
-    spec: &ShimSpec,
-    watch: &mut Watch<'_>,
-) -> Result<(Outcome, bool), StageError> {
+/// Runs a process sandbox until none of its processes is left.
+fn run_process(dir: &SandboxDir, spec: &ShimSpec, watch: &mut Watch<'_>) -> Result<WorkloadExit, StageError> {
     let (mut sandbox, first) = Sandbox::start(spec)?;
     let outcome = match first.split_once(' ') {
         Some((FAILED, reason)) => Outcome::Failed(reason.to_owned()),
@@ -77,15 +74,15 @@ fn run_process(
         _ => {
             notify_agent("started");
             let thaw = |signal| thawing::processes(dir, spec, signal);
-            let ended = watch.attend(&mut Thawing { workload: &mut sandbox, thaw: &thaw })?;
+            let ended = watch.wait_for_exit(&mut Thawing { workload: &mut sandbox, thaw: &thaw })?;
             // The remaining processes are killed next.
             thaw(Signal::SIGKILL);
             sandbox.final_status()?.unwrap_or(ended)
         }
     };
-    clear()?;
+    kill_remaining()?;
     kill_exec_processes(spec)?;
-    Ok((outcome, spec.groups.iter().any(super::cgroup::Group::ran_out_of_memory)))
+    Ok(WorkloadExit { outcome, out_of_memory: spec.groups.iter().any(Group::ran_out_of_memory) })
 }
 
 /// A sandbox that has been started.
@@ -98,15 +95,15 @@ struct Sandbox {
 
 /// Kills exec commands and their leftovers. With a PID namespace, they are already dead.
 fn kill_exec_processes(spec: &ShimSpec) -> Result<(), StageError> {
-    const PAUSE: std::time::Duration = std::time::Duration::from_millis(5);
+    const KILL_INTERVAL: std::time::Duration = std::time::Duration::from_millis(5);
     if spec.namespaces {
         return Ok(());
     }
     loop {
         match kill_marked(spec) {
             Ok(0) => return Ok(()),
-            Ok(_) => std::thread::sleep(PAUSE),
-            Err(error) => return Err(StageError::of("cannot list processes")(error)),
+            Ok(_) => std::thread::sleep(KILL_INTERVAL),
+            Err(error) => return Err(StageError::context("cannot list processes")(error)),
         }
     }
 }
@@ -116,17 +113,18 @@ impl Sandbox {
     fn start(spec: &ShimSpec) -> Result<(Self, String), StageError> {
         if spec.namespaces {
             // For its children only: the shim stays where the agent can see it.
-            unshare(CloneFlags::CLONE_NEWPID).map_err(StageError::of("cannot create a PID namespace"))?;
+            unshare(CloneFlags::CLONE_NEWPID)
+                .map_err(StageError::context("cannot create a PID namespace"))?;
         }
         let log = OpenOptions::new()
             .append(true)
             .create(true)
             .mode(0o600)
             .open(&spec.log)
-            .map_err(StageError::of(format!("cannot open {}", spec.log.display())))?;
-        let (reader, writer) = io::pipe().map_err(StageError::of("cannot create a pipe"))?;
+            .map_err(StageError::context(format!("cannot open {}", spec.log.display())))?;
+        let (reader, writer) = io::pipe().map_err(StageError::context("cannot create a pipe"))?;
         // Fork this single-threaded process, because loading a program of this size takes milliseconds.
-        let main = match fork().map_err(StageError::of("cannot start the second stage"))? {
+        let main = match fork().map_err(StageError::context("cannot start the second stage"))? {
             Fork::Parent(pid) => Pid::from_raw(pid),
             Fork::Child => {
                 drop(reader);
@@ -137,7 +135,7 @@ impl Sandbox {
         drop(writer);
         let mut status = BufReader::new(reader);
         let mut first = String::new();
-        status.read_line(&mut first).map_err(StageError::of("cannot read the status pipe"))?;
+        status.read_line(&mut first).map_err(StageError::context("cannot read the status pipe"))?;
         Ok((Self { main, status }, first.trim_end().to_owned()))
     }
 
@@ -145,7 +143,7 @@ impl Sandbox {
     fn final_status(mut self) -> Result<Option<Outcome>, StageError> {
         let mut last = String::new();
         // Every writer is dead, so this does not wait.
-        self.status.read_line(&mut last).map_err(StageError::of("cannot read the status pipe"))?;
+        self.status.read_line(&mut last).map_err(StageError::context("cannot read the status pipe"))?;
         Ok(parse_outcome(&last))
     }
 }
@@ -160,10 +158,12 @@ impl Workload for Sandbox {
     }
 
     /// Reaps exited children.
-    fn ended(&mut self) -> Result<Option<Outcome>, StageError> {
+    fn poll_exit(&mut self) -> Result<Option<Outcome>, StageError> {
         loop {
-            match next_ended(WaitOptions::NOHANG).map_err(StageError::of("cannot wait for the sandbox"))? {
-                Some((pid, outcome)) if pid == self.main.as_raw() => return Ok(Some(outcome)),
+            match reap_next(WaitOptions::NOHANG)
+                .map_err(StageError::context("cannot wait for the sandbox"))?
+            {
+                Some(child) if child.pid == self.main.as_raw() => return Ok(Some(child.outcome)),
                 Some(_) => {}
                 None => return Ok(None),
             }

@@ -12,14 +12,14 @@ use procfs::process::Process;
 const SUBGROUP: &str = "agent";
 
 /// The group below which the agent creates its own, relative to the root of each hierarchy. Empty: the root. Blocks.
-pub(super) fn parent_group() -> PathBuf {
+pub(crate) fn parent_group() -> PathBuf {
     let own = Process::myself().and_then(|process| process.cgroups()).map(|own| own.0).unwrap_or_default();
     delegated(&own).unwrap_or_default()
 }
 
 /// For an agent without root: the group of its user's service manager in the version 2 hierarchy at `mount`. The agent
 /// can move processes there only if it runs below that group itself. Blocks.
-pub(super) fn of_user(mount: &Path) -> Option<PathBuf> {
+pub(crate) fn user_manager_group(mount: &Path) -> Option<PathBuf> {
     let groups =
         Process::myself().ok().filter(|_| sandkeeper_agent_base::userns::is_rootless())?.cgroups().ok()?.0;
     let own = mount.join(groups.iter().find(|group| group.hierarchy == 0)?.pathname.trim_start_matches('/'));
@@ -29,7 +29,7 @@ pub(super) fn of_user(mount: &Path) -> Option<PathBuf> {
 }
 
 /// Logs if the agent is a systemd service whose control groups are outside its unit. That is normal before systemd 254.
-pub(super) fn log_if_missing(parent: &Path) {
+pub(crate) fn log_if_missing(parent: &Path) {
     let is_service = std::env::var("SYSTEMD_EXEC_PID").is_ok_and(|pid| pid == std::process::id().to_string());
     if is_service && parent.as_os_str().is_empty() {
         tracing::info!(
@@ -41,7 +41,7 @@ pub(super) fn log_if_missing(parent: &Path) {
 
 /// Moves the processes in the version 2 group `unit` to its subgroup, so that it can pass controllers to its children.
 /// The shims of an agent that ran without the subgroup are there. Blocks.
-pub(super) fn vacate(unit: &Path) -> io::Result<()> {
+pub(crate) fn vacate(unit: &Path) -> io::Result<()> {
     for pid in fs::read_to_string(unit.join("cgroup.procs"))?.lines() {
         // It may have exited. If it remains, enabling the controllers fails.
         let _ = fs::write(unit.join(SUBGROUP).join("cgroup.procs"), pid);

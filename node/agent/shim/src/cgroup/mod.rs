@@ -1,5 +1,8 @@
 //! Control groups. The agent locates them, and the shim creates, joins and removes them.
 
+mod delegation;
+pub(crate) mod tree;
+
 use std::fs;
 use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
@@ -13,8 +16,8 @@ use procfs::process::{MountInfo, Process};
 use sandkeeper_agent_base::spec::SandboxSpec;
 use serde::{Deserialize, Serialize};
 
-use super::cgroup_tree::{self, absent_is_good, walk};
-use super::delegation;
+use self::tree::{OpenGroup, ignore_missing, walk};
+use crate::StageError;
 
 /// The length of a CPU quota's period: the kernel's own default.
 const CPU_PERIOD_MICROS: u64 = 100_000;
@@ -36,10 +39,25 @@ pub const OOM_COUNTERS: [&str; 3] = ["memory.events", "nested/memory.oom_control
 pub(super) const FREEZER_STATE: &str = "freezer.state";
 pub(super) const THAWED: &str = "THAWED";
 
-/// The CPU time that a sandbox may use in a period, and the period, in microseconds.
+/// The CPU time that a sandbox may use in each period.
+#[derive(Clone, Copy, Debug)]
+pub struct CpuQuota {
+    pub quota_micros: u64,
+    pub period_micros: u64,
+}
+
+impl CpuQuota {
+    /// The quota for this many thousandths of a CPU.
+    pub fn new(cpu_millis: u64) -> Self {
+        let quota = cpu_millis.saturating_mul(CPU_PERIOD_MICROS) / 1_000;
+        Self { quota_micros: quota.max(CPU_QUOTA_MIN_MICROS), period_micros: CPU_PERIOD_MICROS }
+    }
+}
+
+/// The earlier form of [`CpuQuota::new`].
 pub fn cpu_quota(cpu_millis: u64) -> (u64, u64) {
-    let quota = cpu_millis.saturating_mul(CPU_PERIOD_MICROS) / 1_000;
-    (quota.max(CPU_QUOTA_MIN_MICROS), CPU_PERIOD_MICROS)
+    let CpuQuota { quota_micros, period_micros } = CpuQuota::new(cpu_millis);
+    (quota_micros, period_micros)
 }
 
 /// One control group of a sandbox: in version 1 there is one for each controller.
@@ -93,19 +111,20 @@ impl Hierarchy {
         let mut v1 = Vec::new();
         let mut reasons = Vec::new();
         for mount in mounts {
+            // A hybrid host mounts version 2 as well, but keeps the controllers in version 1.
             if mount.fs_type == "cgroup2" && v1.is_empty() && has_controllers(&mount.mount_point) {
                 let unit = mount.mount_point.join(&parent);
-                let made = if let Some(user) = delegation::of_user(&mount.mount_point) {
-                    make_v2(&user, &own)
+                let created = if let Some(user) = delegation::user_manager_group(&mount.mount_point) {
+                    create_v2(&user, &own)
                 } else if unit == mount.mount_point {
-                    make_v2(&unit, &own)
+                    create_v2(&unit, &own)
                 } else {
-                    delegation::vacate(&unit).and_then(|()| make_v2(&unit, &own)).or_else(|error| {
+                    delegation::vacate(&unit).and_then(|()| create_v2(&unit, &own)).or_else(|error| {
                         tracing::warn!(%error, "cannot use the service's control group; creating groups outside it");
-                        make_v2(&mount.mount_point, &own)
+                        create_v2(&mount.mount_point, &own)
                     })
                 };
-                match made {
+                match created {
                     Ok(path) => return Self::V2(path),
                     Err(error) => reasons.push(format!("{}: {error}", mount.mount_point.display())),
                 }
@@ -117,10 +136,11 @@ impl Hierarchy {
                 .into_iter()
                 .chain([(Controller::Freezer, "freezer"), (Controller::Cpuacct, "cpuacct")])
             {
+                // A controller may be mounted more than once. The first usable mount counts.
                 let missing = !v1.iter().any(|(known, _)| *known == controller);
                 if missing && mount.super_options.contains_key(name) {
                     let path = mount.mount_point.join(&parent).join(&own);
-                    match make_v1(&path) {
+                    match create_v1(&path) {
                         Ok(()) => v1.push((controller, path)),
                         Err(error) => reasons.push(format!("{}: {error}", path.display())),
                     }
@@ -143,13 +163,13 @@ impl Hierarchy {
     /// The groups of one sandbox.
     pub fn groups(&self, spec: &SandboxSpec, processes: u64) -> Vec<Group> {
         let set = |name: &str, value: String| (name.to_owned(), value);
-        let (quota, period) = cpu_quota(spec.cpu_millis);
+        let CpuQuota { quota_micros, period_micros } = CpuQuota::new(spec.cpu_millis);
         match self {
             Self::Unavailable(_) => Vec::new(),
             Self::V2(parent) => {
                 let mut settings = vec![set("pids.max", processes.to_string())];
                 if spec.cpu_millis > 0 {
-                    settings.push(set("cpu.max", format!("{quota} {period}")));
+                    settings.push(set("cpu.max", format!("{quota_micros} {period_micros}")));
                 }
                 if spec.memory_bytes > 0 {
                     settings.push(set("memory.max", spec.memory_bytes.to_string()));
@@ -165,8 +185,8 @@ impl Hierarchy {
                     let settings = match controller {
                         Controller::Pids => vec![set("pids.max", processes.to_string())],
                         Controller::Cpu if spec.cpu_millis > 0 => vec![
-                            set("cpu.cfs_period_us", period.to_string()),
-                            set("cpu.cfs_quota_us", quota.to_string()),
+                            set("cpu.cfs_period_us", period_micros.to_string()),
+                            set("cpu.cfs_quota_us", quota_micros.to_string()),
                         ],
                         Controller::Memory if spec.memory_bytes > 0 => {
                             let bytes = spec.memory_bytes.to_string();
@@ -194,10 +214,10 @@ impl Hierarchy {
         if let Self::V1(parents) = self {
             for (controller, parent) in parents {
                 let path = parent.join(&spec.sandbox_id);
-                let index = groups.iter().position(|group| group.path == path).unwrap_or_else(|| {
-                    groups.push(Group { path, settings: Vec::new() });
-                    groups.len() - 1
-                });
+                let index = groups.iter().position(|group| group.path == path).unwrap_or(groups.len());
+                if index == groups.len() {
+                    groups.push(Group::without_limits(path));
+                }
                 if *controller == Controller::Memory {
                     groups.swap(0, index);
                 }
@@ -216,7 +236,7 @@ impl Hierarchy {
                 of_memory.map(|(_, parent)| parent).collect()
             }
         };
-        parents.iter().map(|parent| Group { path: parent.join(sandbox_id), settings: Vec::new() }).collect()
+        parents.iter().map(|parent| Group::without_limits(parent.join(sandbox_id))).collect()
     }
 
     /// The memory groups of a sandbox and of this process in it, whichever program created them.
@@ -225,16 +245,16 @@ impl Hierarchy {
         if own.iter().all(|group| group.path.exists()) {
             return own;
         }
-        let Ok(known) = Process::new(pid).and_then(|process| process.cgroups()) else { return Vec::new() };
+        let Ok(joined) = Process::new(pid).and_then(|process| process.cgroups()) else { return Vec::new() };
+        // An empty id gives the agent's own groups, which lead to the root of the hierarchy.
         let mounts = self.memory_groups("");
         let mount = mounts.iter().find_map(|own| mount_of(&own.path));
-        let counts = |group: &&ProcessCGroup| match self {
+        let counts_memory = |group: &&ProcessCGroup| match self {
             Self::V2(_) => group.hierarchy == 0,
             _ => group.controllers.iter().any(|controller| controller == "memory"),
         };
-        let path = known.0.iter().find(counts).map(|group| group.pathname.trim_start_matches('/'));
-        let group =
-            mount.zip(path).map(|(mount, path)| Group { path: mount.join(path), settings: Vec::new() });
+        let path = joined.0.iter().find(counts_memory).map(|group| group.pathname.trim_start_matches('/'));
+        let group = mount.zip(path).map(|(mount, path)| Group::without_limits(mount.join(path)));
         group.into_iter().collect()
     }
 
@@ -265,12 +285,13 @@ impl Hierarchy {
         };
         for path in own {
             // A group stays busy briefly after its last member exits. Running sandboxes keep it busy for good.
-            let mut tries = 0;
-            while tries < 100
-                && fs::remove_dir(path).is_err()
-                && matches!(cgroup_tree::open(path), Ok(Some((_, children))) if children.is_empty())
-            {
-                tries += 1;
+            for _ in 0..100 {
+                if fs::remove_dir(path).is_ok() {
+                    break;
+                }
+                if !matches!(OpenGroup::open(path), Ok(Some(group)) if group.children.is_empty()) {
+                    break;
+                }
                 std::thread::sleep(std::time::Duration::from_millis(5));
             }
         }
@@ -316,8 +337,19 @@ pub fn mounts() -> io::Result<&'static [MountInfo]> {
 
 /// The group with this relative path in each hierarchy, whether or not it exists.
 pub fn in_every_hierarchy(path: &Path) -> Vec<Group> {
-    let group = |mount: &MountInfo| Group { path: mount.mount_point.join(path), settings: Vec::new() };
+    let group = |mount: &MountInfo| Group::without_limits(mount.mount_point.join(path));
     mounts().unwrap_or_default().iter().map(group).collect()
+}
+
+/// Calls `join` for each group. An error names its group.
+pub(crate) fn join_groups(
+    groups: &[Group],
+    join: impl Fn(&Group) -> io::Result<()>,
+) -> Result<(), StageError> {
+    groups.iter().try_for_each(|group| {
+        join(group)
+            .map_err(StageError::context(format!("cannot join control group {}", group.path.display())))
+    })
 }
 
 /// The root of the hierarchy that contains `group`.
@@ -333,28 +365,33 @@ fn has_controllers(mount: &Path) -> bool {
 }
 
 /// Creates a group, and checks that this user may use it. One that exists already may be left from an agent that ran as root.
-fn make_v1(path: &Path) -> io::Result<()> {
+fn create_v1(path: &Path) -> io::Result<()> {
     fs::create_dir_all(path)?;
     fs::File::options().write(true).open(path.join("cgroup.procs")).map(drop)
 }
 
 /// Version 2 delegates a controller only if every ancestor enables it.
-fn make_v2(parent: &Path, own: &Path) -> io::Result<PathBuf> {
+fn create_v2(parent: &Path, own: &Path) -> io::Result<PathBuf> {
     let mut path = parent.to_owned();
-    hand_down(&path)?;
+    enable_controllers(&path)?;
     for part in own {
         path.push(part);
         fs::create_dir_all(&path)?;
-        hand_down(&path)?;
+        enable_controllers(&path)?;
     }
     Ok(path)
 }
 
-fn hand_down(path: &Path) -> io::Result<()> {
+fn enable_controllers(path: &Path) -> io::Result<()> {
     fs::write(path.join("cgroup.subtree_control"), "+cpu +memory +pids")
 }
 
 impl Group {
+    /// The group in this directory, for which nothing is set.
+    pub(crate) fn without_limits(path: PathBuf) -> Self {
+        Self { path, settings: Vec::new() }
+    }
+
     /// Creates the group and sets its limits.
     pub fn make(&self) -> io::Result<()> {
         match fs::create_dir(&self.path) {
@@ -389,7 +426,7 @@ impl Group {
         if !control.exists() {
             return Ok(());
         }
-        Self { path: leaf.clone(), settings: Vec::new() }.make()?;
+        Self::without_limits(leaf.clone()).make()?;
         for _ in 0..ATTEMPTS {
             for pid in processes(&self.path)? {
                 // It may have exited.
@@ -454,7 +491,7 @@ fn processes(path: &Path) -> io::Result<Vec<Pid>> {
             .collect()),
         // An ancestor lists the processes of a threaded group.
         Err(error) if error.raw_os_error() == Some(Errno::EOPNOTSUPP as i32) => Ok(Vec::new()),
-        Err(error) => absent_is_good(Err(error)).map(|()| Vec::new()),
+        Err(error) => ignore_missing(Err(error)).map(|()| Vec::new()),
     }
 }
 

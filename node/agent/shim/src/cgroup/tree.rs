@@ -3,53 +3,60 @@
 use std::ffi::OsString;
 use std::fs::{self, File};
 use std::io;
-use std::os::fd::AsRawFd as _;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use nix::errno::Errno;
+use sandkeeper_supervisor::layers::path_of;
 
 /// Calls `visit` for a group and its descendants, innermost first. A path is valid only during its call. Groups may
 /// vanish meanwhile.
-pub(super) fn walk(top: &Path, mut visit: impl FnMut(&Path) -> io::Result<()>) -> io::Result<()> {
-    let Some((mut dir, mut pending)) = open(top)? else { return Ok(()) };
+pub(crate) fn walk(top: &Path, mut visit: impl FnMut(&Path) -> io::Result<()>) -> io::Result<()> {
+    let Some(OpenGroup { mut dir, children: mut pending }) = OpenGroup::open(top)? else { return Ok(()) };
     // For each open level: the name that was entered, and its remaining siblings.
     let mut above = Vec::new();
     loop {
         if let Some(name) = pending.pop() {
-            if let Some((child, children)) = open(&path_of(&dir).join(&name))? {
-                above.push((name, std::mem::replace(&mut pending, children)));
-                dir = child;
+            if let Some(child) = OpenGroup::open(&path_of(&dir).join(&name))? {
+                above.push((name, pending));
+                pending = child.children;
+                dir = child.dir;
             }
         } else if let Some((name, siblings)) = above.pop() {
             // A group cannot be moved to another parent.
             dir = File::open(path_of(&dir).join(".."))?;
             pending = siblings;
-            absent_is_good(visit(&path_of(&dir).join(name)))?;
+            ignore_missing(visit(&path_of(&dir).join(name)))?;
         } else {
-            return absent_is_good(visit(top));
+            return ignore_missing(visit(top));
         }
     }
 }
 
-/// A group and the names of its children. `None`: it is missing.
-pub(super) fn open(path: &Path) -> io::Result<Option<(File, Vec<OsString>)>> {
-    let opened = File::open(path).and_then(|dir| {
-        let mut children = Vec::new();
-        for entry in fs::read_dir(path)? {
-            let entry = entry?;
-            children.extend(entry.file_type()?.is_dir().then(|| entry.file_name()));
-        }
-        Ok(Some((dir, children)))
-    });
-    opened.or_else(|error| absent_is_good(Err(error)).map(|()| None))
+/// A group's directory, and the names of its children.
+pub(crate) struct OpenGroup {
+    dir: File,
+    pub(crate) children: Vec<OsString>,
 }
 
-fn path_of(dir: &File) -> PathBuf {
-    format!("/proc/self/fd/{}", dir.as_raw_fd()).into()
+impl OpenGroup {
+    /// `None`: the group is missing.
+    pub(crate) fn open(path: &Path) -> io::Result<Option<Self>> {
+        let opened = File::open(path).and_then(|dir| {
+            let mut children = Vec::new();
+            for entry in fs::read_dir(path)? {
+                let entry = entry?;
+                if entry.file_type()?.is_dir() {
+                    children.push(entry.file_name());
+                }
+            }
+            Ok(Some(Self { dir, children }))
+        });
+        opened.or_else(|error| ignore_missing(Err(error)).map(|()| None))
+    }
 }
 
 /// Treats a missing group as success. ENODEV: it was removed while it was open.
-pub(super) fn absent_is_good(result: io::Result<()>) -> io::Result<()> {
+pub(crate) fn ignore_missing(result: io::Result<()>) -> io::Result<()> {
     match result {
         Err(error)
             if error.kind() != io::ErrorKind::NotFound

@@ -29,28 +29,28 @@ use tonic::Code;
 
 use super::oom::OomWatch;
 use super::output::copy;
-use super::thawing::{self, Thawing};
-use super::watch::{Watch, Workload, notify_agent, there, this_process, wait_for_signal};
-use super::{GuardSpec, Outcome, SandboxDir, StageError};
+use crate::watch::thawing::{self, Thawing};
+use crate::watch::{Watch, Workload, notify_agent, required, this_process, wait_for_signal};
+use crate::{GuardSpec, Outcome, SandboxDir, StageError};
 
 /// How long a guard waits for its container. This exceeds any start, so the agent has then died or given up.
 const START_SECONDS: u32 = 120;
 /// How long containerd's shim may take to forward the last output after the container has exited.
-const LAST_OUTPUT: Duration = Duration::from_secs(2);
+const LAST_OUTPUT_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long to ask containerd, which may be restarting, for the exit status. After that, the exit is recorded without
 /// one.
-const ASKING: Duration = Duration::from_secs(30);
-/// The retry interval.
-const PAUSE: Duration = Duration::from_millis(100);
+const CONTAINERD_TIMEOUT: Duration = Duration::from_secs(30);
+/// The pause between two calls to containerd.
+const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Guards the container whose `guard.json` this is, from before its creation to its end.
-pub(super) fn run(spec_path: &Path) -> Result<(), StageError> {
-    SigSet::all().thread_set_mask().map_err(StageError::of("cannot block signals"))?;
-    setsid().map_err(StageError::of("cannot create a session"))?;
+pub(crate) fn run(spec_path: &Path) -> Result<(), StageError> {
+    SigSet::all().thread_set_mask().map_err(StageError::context("cannot block signals"))?;
+    setsid().map_err(StageError::context("cannot create a session"))?;
     // The OOM killer must spare the guard, which enforces the deadlines. Without the privilege, this has no effect.
     let _ = fs::write("/proc/self/oom_score_adj", "-999");
-    let dir = SandboxDir::new(spec_path.parent().unwrap_or(Path::new("/")).to_owned());
-    let spec = there(dir.read_guard(), "guard.json")?;
+    let dir = SandboxDir::containing(spec_path);
+    let spec = required(dir.read_guard(), "guard.json")?;
     dir.write_process(&this_process()?)?;
     let mut watch = Watch::new(&dir, &spec.lease_file, &spec.boot_id)?;
     notify_agent("ready");
@@ -60,10 +60,10 @@ pub(super) fn run(spec_path: &Path) -> Result<(), StageError> {
     let oom = OomWatch::start(&spec.groups, pid);
     notify_agent("guarding");
     let thaw = |signal| thawing::container(&dir, &spec, pid, signal);
-    let outcome = watch.attend(&mut Thawing { workload: &mut container, thaw: &thaw })?;
+    let outcome = watch.wait_for_exit(&mut Thawing { workload: &mut container, thaw: &thaw })?;
     // This returns when the copying thread drops the sender.
-    let _ = copied.recv_timeout(LAST_OUTPUT);
-    let out_of_memory = !watch.has_ended_it() && oom.was_fatal();
+    let _ = copied.recv_timeout(LAST_OUTPUT_TIMEOUT);
+    let out_of_memory = !watch.has_begun_stop() && oom.was_fatal();
     dir.write_exit(&watch.exit_record(outcome, out_of_memory))?;
     Ok(())
 }
@@ -73,7 +73,7 @@ fn wait_for_container(dir: &SandboxDir) -> Result<Option<i32>, StageError> {
     alarm::set(START_SECONDS);
     loop {
         // Check before the first wait too, because the container may already be running.
-        if let Some(task) = dir.read_task().map_err(StageError::of("cannot read task.json"))? {
+        if let Some(task) = dir.read_task().map_err(StageError::context("cannot read task.json"))? {
             alarm::cancel();
             return Ok(Some(task.pid));
         }
@@ -94,9 +94,9 @@ fn copy_output(dir: &SandboxDir, spec: &GuardSpec) -> Result<Receiver<()>, Stage
         Ok(output) => output,
         // A container that this agent did not start sends its output elsewhere.
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(copied),
-        Err(error) => return Err(StageError::of(failed())(error)),
+        Err(error) => return Err(StageError::context(failed())(error)),
     };
-    fcntl(&output, FcntlArg::F_SETFL(OFlag::empty())).map_err(StageError::of(failed()))?;
+    fcntl(&output, FcntlArg::F_SETFL(OFlag::empty())).map_err(StageError::context(failed()))?;
     let log = spec.log.clone();
     let limit = spec.log_bytes;
     std::thread::spawn(move || {
@@ -116,12 +116,13 @@ struct Container<'a> {
 
 impl<'a> Container<'a> {
     fn new(pid: i32, spec: &'a GuardSpec) -> Result<Self, StageError> {
-        let named = rustix::process::Pid::from_raw(pid);
-        let opened = named.map_or(Err(rustix::io::Errno::SRCH), |pid| pidfd_open(pid, PidfdFlags::empty()));
+        let known_pid = rustix::process::Pid::from_raw(pid);
+        let opened =
+            known_pid.map_or(Err(rustix::io::Errno::SRCH), |pid| pidfd_open(pid, PidfdFlags::empty()));
         let process = match opened {
             Ok(process) => Some(Arc::new(process)),
             Err(rustix::io::Errno::SRCH) => None,
-            Err(error) => return Err(StageError::of("cannot open the container's process")(error)),
+            Err(error) => return Err(StageError::context("cannot open the container's process")(error)),
         };
         if let Some(process) = process.clone() {
             std::thread::spawn(move || {
@@ -136,7 +137,7 @@ impl<'a> Container<'a> {
 
 /// Whether a process reacts to a signal. Process 1 of a namespace ignores signals that it neither handles nor waits
 /// for. `tini` and `dumb-init` wait without handlers.
-pub(super) fn listens(pid: i32, signal: i32) -> bool {
+pub(crate) fn handles_signal(pid: i32, signal: i32) -> bool {
     let bit = 1 << (signal.clamp(1, 64) - 1);
     let Ok(process) = Process::new(pid) else { return false };
     // While it waits for signals the kernel shows them as not blocked.
@@ -150,12 +151,13 @@ pub(super) fn listens(pid: i32, signal: i32) -> bool {
 impl Workload for Container<'_> {
     fn signal(&self, signal: Signal) {
         let Some(process) = &self.process else { return };
-        let polite = self.spec.stop_signal;
+        let stop_signal = self.spec.stop_signal;
         // A process that ignores the stop signal would only waste the grace period.
-        let is_polite = signal != Signal::SIGKILL && (self.spec.by_containerd || listens(self.pid, polite));
-        let direct = if is_polite {
+        let is_graceful =
+            signal != Signal::SIGKILL && (self.spec.by_containerd || handles_signal(self.pid, stop_signal));
+        let direct = if is_graceful {
             // Real-time signals have no name in rustix, so containerd sends those too.
-            rustix::process::Signal::from_named_raw(polite).filter(|_| !self.spec.by_containerd)
+            rustix::process::Signal::from_named_raw(stop_signal).filter(|_| !self.spec.by_containerd)
         } else {
             Some(rustix::process::Signal::KILL)
         };
@@ -165,11 +167,11 @@ impl Workload for Container<'_> {
         } else {
             let spec = self.spec.clone();
             // The deadline runs meanwhile.
-            std::thread::spawn(move || pass_on(&spec, polite));
+            std::thread::spawn(move || signal_through_containerd(&spec, stop_signal));
         }
     }
 
-    fn ended(&mut self) -> Result<Option<Outcome>, StageError> {
+    fn poll_exit(&mut self) -> Result<Option<Outcome>, StageError> {
         let at_once = Timespec { tv_sec: 0, tv_nsec: 0 };
         if self.process.as_ref().is_some_and(|process| !has_ended(process, Some(&at_once))) {
             return Ok(None);
@@ -185,7 +187,7 @@ fn has_ended(process: &OwnedFd, timeout: Option<&Timespec>) -> bool {
 }
 
 /// Has containerd signal the container's first process. If that fails, it is killed after the grace period.
-fn pass_on(spec: &GuardSpec, signal: i32) {
+fn signal_through_containerd(spec: &GuardSpec, signal: i32) {
     let Ok(runtime) = tokio::runtime::Builder::new_current_thread().enable_all().build() else { return };
     let request = || KillRequest {
         container_id: spec.container_id.clone(),
@@ -195,17 +197,17 @@ fn pass_on(spec: &GuardSpec, signal: i32) {
     let signalled = async {
         let Ok(client) = Client::new(&spec.containerd, &spec.namespace) else { return };
         while client.tasks().kill(request()).await.is_err_and(|status| status.code() != Code::NotFound) {
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(RETRY_INTERVAL).await;
         }
     };
     // After this timeout, the grace period ends soon anyway.
-    let _ = runtime.block_on(async { tokio::time::timeout(ASKING, signalled).await });
+    let _ = runtime.block_on(async { tokio::time::timeout(CONTAINERD_TIMEOUT, signalled).await });
 }
 
 /// The exit status that containerd's shim has recorded.
 fn exit_status(spec: &GuardSpec) -> Result<Outcome, StageError> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    let runtime = runtime.map_err(StageError::of("cannot connect to containerd"))?;
+    let runtime = runtime.map_err(StageError::context("cannot connect to containerd"))?;
     let unknown = |why: String| Outcome::Failed(format!("exited with an unknown status: {why}"));
     runtime.block_on(async {
         let client = match Client::new(&spec.containerd, &spec.namespace) {
@@ -223,12 +225,13 @@ fn exit_status(spec: &GuardSpec) -> Result<Outcome, StageError> {
                             "the container was removed from containerd outside Sandkeeper".to_owned(),
                         );
                     }
-                    Err(_) => tokio::time::sleep(PAUSE).await,
+                    Err(_) => tokio::time::sleep(RETRY_INTERVAL).await,
                 }
             }
         };
-        let asked = tokio::time::timeout(ASKING, ask).await;
-        Ok(asked.unwrap_or_else(|_| unknown(format!("containerd did not respond within {ASKING:?}"))))
+        let asked = tokio::time::timeout(CONTAINERD_TIMEOUT, ask).await;
+        Ok(asked
+            .unwrap_or_else(|_| unknown(format!("containerd did not respond within {CONTAINERD_TIMEOUT:?}"))))
     })
 }
 
@@ -245,8 +248,8 @@ mod tests {
         let mask = SigSet::from(signal);
         let thread = gettid().as_raw();
         mask.thread_block().unwrap();
-        assert!(listens(thread, signal as i32));
+        assert!(handles_signal(thread, signal as i32));
         mask.thread_unblock().unwrap();
-        assert!(!listens(thread, signal as i32));
+        assert!(!handles_signal(thread, signal as i32));
     }
 }

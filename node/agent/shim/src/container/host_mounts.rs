@@ -15,9 +15,9 @@ use rustix::mount::{
 use sandkeeper_agent_base::host_dirs;
 use sandkeeper_ioctls::namespaces::restrict_mount_tree;
 
-use crate::children::wait_for;
 use crate::container_spec::{ContainerSpec, Flavor, MountIds, MountedHostDir};
-use crate::mounts::mount_points;
+use crate::forking::children::wait_for;
+use crate::mountinfo::{self, Mount};
 
 /// The process must have one thread.
 pub(super) fn mount(dir: &MountedHostDir, container: &ContainerSpec) -> io::Result<()> {
@@ -38,7 +38,7 @@ pub(super) fn mount(dir: &MountedHostDir, container: &ContainerSpec) -> io::Resu
     })?;
     fs::create_dir_all(&dir.source)?;
     move_mount(&tree, "", CWD, &dir.source, MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH)?;
-    let table = fs::read("/proc/self/mountinfo")?;
+    let table = mountinfo::read()?;
     let top = dir.source.canonicalize()?;
     if dir.needs_nosuid {
         require_nosuid(&table, &top)?;
@@ -46,20 +46,18 @@ pub(super) fn mount(dir: &MountedHostDir, container: &ContainerSpec) -> io::Resu
     restrict_mount_tree(tree.as_fd(), MountAttrFlags::MOUNT_ATTR_NOSUID, None)?;
     // For a user namespace, crun 1.8 copies a source in advance and without the mounts below it, which would show what
     // they cover. If that fails, it binds all of it later, in a namespace whose mounts it has made private.
-    let has_submounts = mount_points(&table).any(|path| path != top && path.starts_with(&top));
+    let has_submounts = table.iter().any(|mount| mount.point != top && mount.point.starts_with(&top));
     if has_submounts && container.program.flavor == Flavor::Crun && container.root != 0 {
         mount_change(&top, MountPropagationFlags::UNBINDABLE)?;
     }
     Ok(())
 }
 
-/// Fails if a writable mount at or below `top` honours setuid bits. `table` is in the format of `mountinfo`.
-fn require_nosuid(table: &[u8], top: &Path) -> io::Result<()> {
-    let options =
-        table.split(|byte| *byte == b'\n').filter_map(|line| line.split(|byte| *byte == b' ').nth(5));
-    for (path, options) in mount_points(table).zip(options) {
-        let is_safe = options.split(|byte| *byte == b',').any(|option| matches!(option, b"ro" | b"nosuid"));
-        if let Some(inner) = path.strip_prefix(top).ok().filter(|_| !is_safe) {
+/// Fails if a writable mount at or below `top` honours setuid bits.
+fn require_nosuid(table: &[Mount], top: &Path) -> io::Result<()> {
+    for mount in table {
+        let is_safe = mount.has_option("ro") || mount.has_option("nosuid");
+        if !is_safe && let Ok(inner) = mount.point.strip_prefix(top) {
             return Err(io::Error::other(format!(
                 "the host has mounted ./{} without nosuid, so a container could leave a setuid program of root in it",
                 inner.display()

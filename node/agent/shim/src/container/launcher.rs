@@ -18,20 +18,21 @@ use nix::unistd::{chroot, dup2_stderr, dup2_stdout, fchdir};
 use sandkeeper_agent_base::{apparmor, netns, overlay};
 use sandkeeper_supervisor::disk_reserve::DiskReserve;
 
-use crate::cgroup::Group;
-use crate::children::detach_from_parent;
+use crate::cgroup::{Group, join_groups};
+use crate::container::nesting::{groups, mounts};
+use crate::container::shown_limits;
 use crate::container_spec::{ContainerSpec, Flavor};
-use crate::nesting::{groups, mounts};
-use crate::watch::there;
-use crate::{SandboxDir, ShimSpec, StageError, shown_limits};
+use crate::forking::children::detach_from_parent;
+use crate::watch::required;
+use crate::{SandboxDir, ShimSpec, StageError};
 
 /// The OCI runtime's files in the sandbox's directory.
-const PID: &str = "runtime.pid";
-const LOG: &str = "runtime.log";
+const PID_FILE: &str = "runtime.pid";
+const LOG_FILE: &str = "runtime.log";
 /// The launcher's exit code if it fails before the OCI runtime starts, which is the host's fault.
-pub(super) const UNABLE: i32 = 125;
+pub(super) const HOST_FAULT_EXIT_CODE: i32 = 125;
 /// The most bytes of the OCI runtime's error message.
-const MAX_MESSAGE: u64 = 4_096;
+const MAX_MESSAGE_BYTES: u64 = 4_096;
 /// Where a host with version 1 control groups also mounts version 2. crun refuses some such hosts.
 const HYBRID_MOUNT: &str = "/sys/fs/cgroup/unified";
 const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
@@ -46,17 +47,17 @@ pub(super) fn become_runtime(
 ) -> ! {
     let Err(error) = run(dir, spec, container, stdout, stderr);
     let _ = writeln!(io::stderr(), "{error}");
-    std::process::exit(UNABLE)
+    std::process::exit(HOST_FAULT_EXIT_CODE)
 }
 
 /// The id of the process that the OCI runtime has started.
 pub(super) fn first_pid(dir: &SandboxDir) -> io::Result<i32> {
-    fs::read_to_string(dir.path().join(PID))?.trim().parse().map_err(io::Error::other)
+    fs::read_to_string(dir.path().join(PID_FILE))?.trim().parse().map_err(io::Error::other)
 }
 
 /// The last line that the OCI runtime has logged.
-pub(super) fn logged(dir: &SandboxDir) -> Option<String> {
-    last_line(File::open(dir.path().join(LOG)).ok()?)
+pub(super) fn last_logged_line(dir: &SandboxDir) -> Option<String> {
+    last_line(File::open(dir.path().join(LOG_FILE)).ok()?)
 }
 
 /// Adds a hint to the reason of a failed start. SELinux may also keep the OCI runtime from writing its message.
@@ -73,7 +74,7 @@ pub(super) fn with_selinux_hint(reason: String) -> String {
 pub(super) fn last_line(file: File) -> Option<String> {
     let mut bytes = Vec::new();
     // A pipe that has other writers ends with an error.
-    let _ = file.take(MAX_MESSAGE).read_to_end(&mut bytes);
+    let _ = file.take(MAX_MESSAGE_BYTES).read_to_end(&mut bytes);
     String::from_utf8_lossy(&bytes).trim().lines().last().map(|line| line.replace(char::is_control, " "))
 }
 
@@ -86,55 +87,69 @@ fn run(
 ) -> Result<Infallible, StageError> {
     dup2_stdout(stdout)
         .and_then(|()| dup2_stderr(stderr.map_or(stdout.as_fd(), AsFd::as_fd)))
-        .map_err(StageError::of("cannot redirect the output"))?;
+        .map_err(StageError::context("cannot redirect the output"))?;
     detach_from_parent(stdout)?;
     // CRIU restores the profile of each process.
     if container.restore.is_none() {
         apparmor::use_container_profile();
     }
-    let joins = container.program.flavor != Flavor::Runc;
+    // runc puts the container into its groups. The others leave that to the launcher.
+    let joins_groups = container.program.flavor != Flavor::Runc;
     if let Some(nesting) = &container.nesting {
         join_groups(&nesting.groups, |group| {
-            groups::delegate(group, container.root).and_then(|()| if joins { group.join() } else { Ok(()) })
+            groups::delegate(group, container.root)?;
+            if joins_groups { group.join() } else { Ok(()) }
         })?;
     }
-    let restricted = container.nesting.as_ref().filter(|nesting| groups::restrict_devices(&nesting.groups));
+    let devices_are_restricted = match &container.nesting {
+        Some(nesting) => groups::restrict_devices(&nesting.groups),
+        None => false,
+    };
     enter(dir, spec, container)?;
     let users =
         container.nesting.as_ref().map(|nesting| mounts::prepare(nesting, container.overlay.rootless));
-    let users = users.transpose().map_err(StageError::of("cannot prepare the mounts for nesting"))?;
+    let users = users.transpose().map_err(StageError::context("cannot prepare the mounts for nesting"))?;
     for host_dir in &container.host_dirs {
         super::host_mounts::mount(host_dir, container)
-            .map_err(StageError::of(format!("cannot mount the host directory {}", host_dir.name)))?;
+            .map_err(StageError::context(format!("cannot mount the host directory {}", host_dir.name)))?;
     }
-    mount_root(container).map_err(StageError::of("cannot mount the root file system"))?;
+    mount_root(container).map_err(StageError::context("cannot mount the root file system"))?;
     shown_limits::prepare_gvisor(dir, container)
-        .map_err(StageError::of("cannot show the limits to gVisor"))?;
-    if let Some(nesting) = restricted {
+        .map_err(StageError::context("cannot show the limits to gVisor"))?;
+    if devices_are_restricted && let Some(nesting) = &container.nesting {
         mounts::relax(nesting, &container.rootfs)
-            .map_err(StageError::of("cannot set the flags of the mounts"))?;
+            .map_err(StageError::context("cannot set the flags of the mounts"))?;
     }
-    users.as_ref().map_or(Ok(()), mounts::lock).map_err(StageError::of("cannot lock the mounts"))?;
+    if let Some(users) = &users {
+        mounts::lock(users).map_err(StageError::context("cannot lock the mounts"))?;
+    }
     if let Some(restore) = &container.restore {
-        let prepared = super::restore::command(dir, container, restore, &dir.path().join(PID));
-        let (mut command, _inherited) = prepared.map_err(StageError::of("cannot prepare the restore"))?;
+        let prepared = super::restore::prepare(dir, container, restore, &dir.path().join(PID_FILE));
+        let mut criu = prepared.map_err(StageError::context("cannot prepare the restore"))?;
         join_groups(&spec.groups, Group::join)?;
-        return exec(command.env("PATH", PATH).envs(spec.envs.iter()));
+        return exec(criu.command.env("PATH", PATH).envs(spec.envs.iter()));
     }
-    if joins && container.nesting.is_none() {
+    if joins_groups && container.nesting.is_none() {
         join_groups(&spec.groups, Group::join)?;
     }
     let bundle = if container.program.flavor == Flavor::Runsc && container.root != 0 {
-        super::public_bundle::create(dir).map_err(StageError::of("cannot prepare the mounts for gVisor"))?
+        super::public_bundle::create(dir)
+            .map_err(StageError::context("cannot prepare the mounts for gVisor"))?
     } else {
         dir.path()
     };
     let mut command = command(dir, spec, container);
-    command.arg("--log").arg(dir.path().join(LOG));
-    command.args(["run", "--detach", "--bundle"]).arg(bundle).arg("--pid-file").arg(dir.path().join(PID));
+    command.arg("--log").arg(dir.path().join(LOG_FILE));
+    command
+        .args(["run", "--detach", "--bundle"])
+        .arg(bundle)
+        .arg("--pid-file")
+        .arg(dir.path().join(PID_FILE));
     // A user other than root may have only 200 keys. The seccomp profile blocks all access to keyrings, and gVisor has none.
     let has_key_quota = container.overlay.rootless || container.root != 0 || container.nesting.is_some();
-    command.args((has_key_quota && container.program.flavor != Flavor::Runsc).then_some("--no-new-keyring"));
+    if has_key_quota && container.program.flavor != Flavor::Runsc {
+        command.arg("--no-new-keyring");
+    }
     command.arg(&spec.sandbox.sandbox_id);
     // crun runs from a read-only mount, so that no container can overwrite it. Given this variable, it checks whether it
     // has one, instead of creating one and loading a second time.
@@ -147,9 +162,9 @@ fn run(
 
 /// Starts the relay that `process` describes, a file in a sandbox's directory, on this process's standard streams.
 pub(crate) fn relay(process: &Path) -> Result<Infallible, StageError> {
-    let dir = SandboxDir::new(process.parent().unwrap_or(Path::new("/")).to_owned());
-    let spec = there(dir.read_spec(), "spec.json")?;
-    let container = there(Ok(spec.container.as_ref()), "the container in spec.json")?;
+    let dir = SandboxDir::containing(process);
+    let spec = required(dir.read_spec(), "spec.json")?;
+    let container = required(Ok(spec.container.as_ref()), "the container in spec.json")?;
     // This process lasts as long as the task. A mount namespace of its own would keep other sandboxes' volumes busy.
     enter_network(&spec)?;
     apparmor::use_container_profile();
@@ -171,27 +186,28 @@ fn enter_network(spec: &ShimSpec) -> Result<(), StageError> {
     spec.network
         .as_deref()
         .map_or(Ok(()), netns::enter)
-        .map_err(StageError::of("cannot enter the sandbox's network"))
+        .map_err(StageError::context("cannot enter the sandbox's network"))
 }
 
 /// Enters the sandbox's network, and a new mount namespace.
 fn enter(dir: &SandboxDir, spec: &ShimSpec, container: &ContainerSpec) -> Result<(), StageError> {
     enter_network(spec)?;
     if let Some(namespace) = &container.mount_namespace {
-        enter_mounts(dir, namespace).map_err(StageError::of("cannot enter the agent's mount namespace"))?;
+        enter_mounts(dir, namespace)
+            .map_err(StageError::context("cannot enter the agent's mount namespace"))?;
     }
-    overlay::unshare_mounts().map_err(StageError::of("cannot create a mount namespace"))?;
+    overlay::unshare_mounts().map_err(StageError::context("cannot create a mount namespace"))?;
     if let Some(networks) = spec.network.as_deref().and_then(Path::parent) {
         // This only spares the OCI runtime a mount for every other sandbox.
         let _ = umount2(networks, MntFlags::MNT_DETACH);
     }
     if container.program.flavor == Flavor::Crun && Path::new(HYBRID_MOUNT).exists() {
         mount_read_only("tmpfs", Path::new(HYBRID_MOUNT))
-            .map_err(StageError::of(format!("cannot hide {HYBRID_MOUNT}")))?;
+            .map_err(StageError::context(format!("cannot hide {HYBRID_MOUNT}")))?;
     }
     if container.program.flavor == Flavor::Runsc && spec.network.is_some() {
         hide_network_settings(&container.rootfs)
-            .map_err(StageError::of("cannot prepare the network for gVisor"))?;
+            .map_err(StageError::context("cannot prepare the network for gVisor"))?;
     }
     Ok(())
 }
@@ -200,13 +216,17 @@ fn enter(dir: &SandboxDir, spec: &ShimSpec, container: &ContainerSpec) -> Result
 fn enter_mounts(dir: &SandboxDir, namespace: &Path) -> io::Result<()> {
     let identity = |path: &Path| fs::metadata(path).map(|found| (found.dev(), found.ino()));
     let is_namespace = fs::read_link(namespace).is_ok_and(|link| link.to_string_lossy().starts_with("mnt:"));
-    let Some(Ok(namespace)) = is_namespace.then(|| File::open(namespace)) else { return Ok(()) };
+    if !is_namespace {
+        return Ok(());
+    }
+    let Ok(namespace) = File::open(namespace) else { return Ok(()) };
     let view = || [Path::new("/"), dir.path()].map(|path| identity(path).ok());
     let own = File::open("/proc/self/ns/mnt")?;
     let root = File::open("/")?;
     let before = view();
     // The descriptor's number may have been reused for another namespace, or the agent may be in a chroot.
-    if setns(namespace, CloneFlags::CLONE_NEWNS).is_ok() && view() != before {
+    let has_entered = setns(namespace, CloneFlags::CLONE_NEWNS).is_ok();
+    if has_entered && view() != before {
         setns(own, CloneFlags::CLONE_NEWNS)?;
         fchdir(root)?;
         chroot(".")?;
@@ -245,12 +265,6 @@ fn mount_root(container: &ContainerSpec) -> io::Result<()> {
 fn mount_read_only(kind: &str, target: &Path) -> io::Result<()> {
     let flags = MsFlags::MS_RDONLY | MsFlags::MS_NOSUID | MsFlags::MS_NODEV | MsFlags::MS_NOEXEC;
     Ok(mount(Some(kind), target, Some(kind), flags, None::<&str>)?)
-}
-
-fn join_groups(groups: &[Group], join: impl Fn(&Group) -> io::Result<()>) -> Result<(), StageError> {
-    groups.iter().try_for_each(|group| {
-        join(group).map_err(StageError::of(format!("cannot join control group {}", group.path.display())))
-    })
 }
 
 /// The OCI runtime with its global options.

@@ -1,4 +1,4 @@
-//! The shim of a container.
+//! The shim of a container, and what else only containers need. Those of containerd get a [`guard`] instead.
 //!
 //! ```text
 //! shim ──forks──► launcher: mounts the root, becomes `crun run --detach` ──► first process
@@ -6,11 +6,18 @@
 //! The OCI runtime exits once the container runs. The shim is a subreaper, so it then is the parent of the first
 //! process. It copies the output to the log, enforces the deadlines, and records the exit.
 
+pub mod download;
+pub(crate) mod guard;
 mod host_mounts;
 mod launcher;
+pub mod nesting;
+mod oom;
+mod output;
 mod probe;
 mod public_bundle;
 pub mod restore;
+pub mod rootless;
+pub mod shown_limits;
 pub(super) mod step;
 
 use std::fs::{self, File};
@@ -25,58 +32,62 @@ use nix::fcntl::{FcntlArg, OFlag, fcntl};
 use nix::sys::signal::Signal;
 use rustix::process::WaitOptions;
 
+use self::guard::handles_signal;
 pub(super) use self::launcher::relay;
+use self::oom::OomWatch;
 pub use self::probe::check_host;
 pub(super) use self::probe::probe;
-use super::cgroup::Group;
-use super::children::{clear, kill_children, next_ended};
 pub use super::container_spec::{
     ContainerSpec, Flavor, MountIds, MountedHostDir, MountedImage, Nesting, OciProgram, Restore, ShownLimits,
     Source,
 };
-use super::guard::listens;
-use super::oom::OomWatch;
-use super::thawing::{self, Thawing};
-use super::watch::{Watch, Workload, notify_agent};
-use super::{Outcome, SandboxDir, ShimProcess, ShimSpec, StageError, output, shown_limits};
+use crate::cgroup::Group;
+use crate::forking::children::{ChildExit, kill_children, kill_remaining, outcome_of, reap_next};
+use crate::watch::thawing::{self, Thawing};
+use crate::watch::{Watch, Workload, WorkloadExit, notify_agent};
+use crate::{Outcome, SandboxDir, ShimProcess, ShimSpec, StageError};
 
 /// How long the last output may take to reach the log.
-const LAST_OUTPUT: Duration = Duration::from_secs(2);
+const LAST_OUTPUT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Runs a container until none of its processes is left. Also returns whether it ran out of memory.
+/// Runs a container until none of its processes is left.
 pub(super) fn run(
     dir: &SandboxDir,
     spec: &ShimSpec,
     container: &ContainerSpec,
     watch: &mut Watch<'_>,
-) -> Result<(Outcome, bool), StageError> {
+) -> Result<WorkloadExit, StageError> {
     let locks = container.image_mounts.iter().map(|image| &image.layers_lock).chain([&container.layers_lock]);
     let layers: io::Result<Vec<_>> =
         locks.map(|path| File::open(path).and_then(|layers| layers.lock_shared().map(|()| layers))).collect();
-    let _layers = layers.map_err(StageError::of("cannot lock the image's layers"))?;
-    super::seal::remove(spec).map_err(StageError::of("cannot mark the writable layer as in use"))?;
+    let _layers = layers.map_err(StageError::context("cannot lock the image's layers"))?;
+    super::seal::remove(spec).map_err(StageError::context("cannot mark the writable layer as in use"))?;
     let meminfo = shown_limits::generate(dir, spec, container)
-        .map_err(StageError::of("cannot generate the files for --show-limits"))?;
+        .map_err(StageError::context("cannot generate the files for --show-limits"))?;
     let launch =
-        Launch::start(dir, spec, container).map_err(StageError::of("cannot start the OCI runtime"))?;
+        Launch::start(dir, spec, container).map_err(StageError::context("cannot start the OCI runtime"))?;
     if let Some(meminfo) = meminfo {
-        meminfo.keep_current().map_err(StageError::of("cannot start a thread"))?;
+        meminfo.keep_current().map_err(StageError::context("cannot start a thread"))?;
     }
     // The OOM killer must spare the shim, which enforces the deadlines. Without the privilege, this has no effect.
     let _ = fs::write("/proc/self/oom_score_adj", "-999");
     let mut workload =
         Container { dir, spec, settings: container, launch: Some(launch), running: None, reaped: Vec::new() };
     let thaw = |signal| thawing::processes(dir, spec, signal);
-    let outcome = watch.attend(&mut Thawing { workload: &mut workload, thaw: &thaw });
+    let outcome = watch.wait_for_exit(&mut Thawing { workload: &mut workload, thaw: &thaw });
     thaw(Signal::SIGKILL);
-    clear()?;
-    let Some(Running { copied, oom, .. }) = workload.running else { return Ok((outcome?, false)) };
+    kill_remaining()?;
+    let Some(Running { copied, oom, .. }) = workload.running else {
+        return Ok(WorkloadExit { outcome: outcome?, out_of_memory: false });
+    };
     // This returns when the copying thread drops the sender.
-    let _ = copied.recv_timeout(LAST_OUTPUT);
-    Ok((
-        outcome?,
-        oom.map_or_else(|| spec.groups.iter().any(Group::ran_out_of_memory), |oom| oom.was_fatal()),
-    ))
+    let _ = copied.recv_timeout(LAST_OUTPUT_TIMEOUT);
+    let outcome = outcome?;
+    let out_of_memory = match oom {
+        Some(oom) => oom.was_fatal(),
+        None => spec.groups.iter().any(Group::ran_out_of_memory),
+    };
+    Ok(WorkloadExit { outcome, out_of_memory })
 }
 
 /// The launcher, and the read ends of its standard streams, which the container inherits.
@@ -107,7 +118,7 @@ impl Launch {
         fcntl(&errors, FcntlArg::F_SETFL(OFlag::O_NONBLOCK)).ok()?;
         restore::first_error(&dir.path().join(restore::LOG))
             .or_else(|| launcher::last_line(errors))
-            .or_else(|| launcher::logged(dir))
+            .or_else(|| launcher::last_logged_line(dir))
     }
 }
 
@@ -126,19 +137,15 @@ struct Container<'a> {
     launch: Option<Launch>,
     running: Option<Running>,
     /// The children that have exited. The first process may do so before its id is known.
-    reaped: Vec<(i32, Outcome)>,
+    reaped: Vec<ChildExit>,
 }
 
 impl Container<'_> {
-    fn outcome_of(&self, pid: i32) -> Option<Outcome> {
-        self.reaped.iter().find(|(child, _)| *child == pid).map(|(_, outcome)| outcome.clone())
-    }
-
     /// Takes the container over from the OCI runtime.
     fn adopt(&mut self, launch: Launch) -> Result<(), StageError> {
         let pid = launcher::first_pid(self.dir)
-            .map_err(StageError::of("cannot read the container's process id"))?;
-        if let Some(first) = ShimProcess::of(pid).filter(|_| self.outcome_of(pid).is_none()) {
+            .map_err(StageError::context("cannot read the container's process id"))?;
+        if let Some(first) = ShimProcess::find(pid).filter(|_| outcome_of(&self.reaped, pid).is_none()) {
             self.dir.write_first_process(&first)?;
         }
         // A separate thread keeps a hung disk from delaying the deadlines.
@@ -149,15 +156,16 @@ impl Container<'_> {
             output::copy(launch.output, &log, limit);
             drop(sender);
         };
-        std::thread::Builder::new().spawn(copy).map_err(StageError::of("cannot start a thread"))?;
+        std::thread::Builder::new().spawn(copy).map_err(StageError::context("cannot start a thread"))?;
         notify_agent("started");
         let groups = self.settings.nesting.as_ref().map_or(&self.spec.groups, |nesting| &nesting.groups);
-        if let Some(root) =
-            groups.first().filter(|_| self.settings.nesting.is_some() && !self.settings.reports_start)
+        if self.settings.nesting.is_some()
+            && !self.settings.reports_start
+            && let Some(root) = groups.first()
         {
             // No supervisor does this. An init system may do it first, so a failure means nothing.
             let root = root.path.clone();
-            std::thread::spawn(move || super::nesting::groups::leave_root(&root));
+            std::thread::spawn(move || nesting::groups::leave_root(&root));
         }
         // Without a limit, only a host that is out of memory kills processes, which does not merit a thread.
         let oom = (self.spec.sandbox.memory_bytes > 0).then(|| OomWatch::start(groups, pid));
@@ -168,23 +176,26 @@ impl Container<'_> {
 
 impl Workload for Container<'_> {
     fn signal(&self, signal: Signal) {
-        // A failure is retried with the next SIGKILL.
-        let Some(Running { pid, .. }) = self.running else { return drop(kill_children()) };
+        // Until the container runs, the launcher is killed instead. A failure is retried with the next SIGKILL.
+        let Some(Running { pid, .. }) = self.running else {
+            let _ = kill_children();
+            return;
+        };
         let stop = self.settings.stop_signal;
         // A process that ignores the stop signal would only waste the grace period.
-        let is_graceful = signal != Signal::SIGKILL && listens(pid, stop);
+        let is_graceful = signal != Signal::SIGKILL && handles_signal(pid, stop);
         // It has not been reaped, so the id is still its own.
         let _ = sandkeeper_ioctls::send_signal(pid, if is_graceful { stop } else { Signal::SIGKILL as i32 });
     }
 
-    fn ended(&mut self) -> Result<Option<Outcome>, StageError> {
+    fn poll_exit(&mut self) -> Result<Option<Outcome>, StageError> {
         let has_children = loop {
-            match next_ended(WaitOptions::NOHANG) {
+            match reap_next(WaitOptions::NOHANG) {
                 Ok(Some(child)) => self.reaped.push(child),
                 other => break other.is_ok(),
             }
         };
-        if let Some(outcome) = self.launch.as_ref().and_then(|launch| self.outcome_of(launch.pid))
+        if let Some(outcome) = self.launch.as_ref().and_then(|launch| outcome_of(&self.reaped, launch.pid))
             && let Some(launch) = self.launch.take()
         {
             if outcome != Outcome::Exited(0) {
@@ -194,8 +205,8 @@ impl Workload for Container<'_> {
                     let silence = || "the OCI runtime ended without a message".to_owned();
                     launcher::with_selinux_hint(launch.message(self.dir).unwrap_or_else(silence))
                 };
-                if outcome == Outcome::Exited(launcher::UNABLE) {
-                    return Err(StageError::of("cannot set up the container")(io::Error::other(reason)));
+                if outcome == Outcome::Exited(launcher::HOST_FAULT_EXIT_CODE) {
+                    return Err(StageError::context("cannot set up the container")(io::Error::other(reason)));
                 }
                 return Ok(Some(Outcome::Failed(reason)));
             }
@@ -207,7 +218,7 @@ impl Workload for Container<'_> {
             }
         }
         let Some(Running { pid, .. }) = self.running else { return Ok(None) };
-        let outcome = match self.outcome_of(pid) {
+        let outcome = match outcome_of(&self.reaped, pid) {
             Some(Outcome::Exited(code)) => Some(Outcome::of_container(code.unsigned_abs())),
             None if !has_children => Some(Outcome::Failed("exited with an unknown status".to_owned())),
             other => other,

@@ -15,18 +15,18 @@ use std::time::{Duration, Instant};
 use procfs::process::{Process, Stat, StatFlags};
 use rustix::event::{EventfdFlags, PollFd, PollFlags, eventfd, poll};
 
-use super::cgroup::Group;
 use super::nesting::groups::LEAF;
+use crate::cgroup::Group;
 
-/// The time between two looks at a container that has run out of memory.
-const PAUSE: Duration = Duration::from_millis(5);
+/// The time between two checks of a container that has run out of memory.
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// How long a kill may follow its notification, and how long a busy container may take to exit after the victim.
-const SETTLE: Duration = Duration::from_secs(1);
+const SETTLE_TIME: Duration = Duration::from_secs(1);
 /// How long a victim may take to release its memory.
 const LONGEST_EXIT: Duration = Duration::from_secs(10);
 
 /// The out-of-memory kills in one container.
-pub(super) struct OomWatch {
+pub(crate) struct OomWatch {
     group: Option<Group>,
     /// The number of kills that the container has survived.
     survived: Arc<AtomicU64>,
@@ -34,7 +34,7 @@ pub(super) struct OomWatch {
 
 impl OomWatch {
     /// Starts to watch the container whose first process is `pid`.
-    pub(super) fn start(groups: &[Group], pid: i32) -> Self {
+    pub(crate) fn start(groups: &[Group], pid: i32) -> Self {
         let group = groups.first().cloned();
         let survived = Arc::new(AtomicU64::new(0));
         if let Some(group) = group.clone() {
@@ -46,7 +46,7 @@ impl OomWatch {
     }
 
     /// Whether there was a kill that the container has not survived.
-    pub(super) fn was_fatal(&self) -> bool {
+    pub(crate) fn was_fatal(&self) -> bool {
         self.group.as_ref().is_some_and(|group| group.oom_kills() > self.survived.load(Ordering::Relaxed))
     }
 }
@@ -66,7 +66,7 @@ fn watch(group: &Group, pid: i32, survived: &AtomicU64) -> io::Result<()> {
 
 /// Records the kills that the container survives in the next moments. Returns false if it has ended.
 fn settle(group: &Group, first: &Process, survived: &AtomicU64) -> bool {
-    let mut deadline = Instant::now() + SETTLE;
+    let mut deadline = Instant::now() + SETTLE_TIME;
     while Instant::now() < deadline {
         let kills = group.oom_kills();
         if kills > survived.load(Ordering::Relaxed) {
@@ -75,9 +75,9 @@ fn settle(group: &Group, first: &Process, survived: &AtomicU64) -> bool {
                 return false;
             }
             survived.store(kills, Ordering::Relaxed);
-            deadline = Instant::now() + SETTLE;
+            deadline = Instant::now() + SETTLE_TIME;
         }
-        thread::sleep(PAUSE);
+        thread::sleep(POLL_INTERVAL);
     }
     true
 }
@@ -86,17 +86,17 @@ fn settle(group: &Group, first: &Process, survived: &AtomicU64) -> bool {
 /// victim's exit code on as its own.
 fn wait_until_settled(group: &Group) {
     let begun = Instant::now();
-    let mut deadline = begun + SETTLE;
-    let mut idle_looks = 0;
-    // A parent is woken just after its child has left the group, so one look is not enough.
-    while idle_looks < 2 && Instant::now() < deadline && begun.elapsed() < LONGEST_EXIT {
-        thread::sleep(PAUSE);
+    let mut deadline = begun + SETTLE_TIME;
+    let mut idle_polls = 0;
+    // A parent is woken just after its child has left the group, so one check is not enough.
+    while idle_polls < 2 && Instant::now() < deadline && begun.elapsed() < LONGEST_EXIT {
+        thread::sleep(POLL_INTERVAL);
         let threads = threads(group);
         if threads.iter().any(is_exiting) {
-            deadline = Instant::now() + SETTLE;
+            deadline = Instant::now() + SETTLE_TIME;
         }
         let is_busy = threads.iter().any(|thread| is_exiting(thread) || matches!(thread.state, 'R' | 'D'));
-        idle_looks = if is_busy { 0 } else { idle_looks + 1 };
+        idle_polls = if is_busy { 0 } else { idle_polls + 1 };
     }
 }
 

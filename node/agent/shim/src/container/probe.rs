@@ -8,8 +8,9 @@ use sandkeeper_agent_base::files;
 use sandkeeper_agent_base::overlay::{Overlay, with_own_directory};
 use sandkeeper_agent_base::userns::{ROOTLESS_IDS, is_rootless};
 
+use crate::StageError;
 use crate::cgroup::Hierarchy;
-use crate::{StageError, rootless};
+use crate::container::rootless;
 
 /// Tries the namespaces, and an overlay below `dir`. Blocks.
 pub fn check_host(dir: &Path) -> io::Result<()> {
@@ -41,9 +42,9 @@ pub fn check_host(dir: &Path) -> io::Result<()> {
 /// Runs the check as an agent would. Prints the number of ids without root, and whether there are control groups.
 pub(crate) fn probe(dir: &Path) -> Result<(), StageError> {
     rootless::enter_new()?;
-    check_host(dir).map_err(StageError::of(format!("the check in {} failed", dir.display())))?;
+    check_host(dir).map_err(StageError::context(format!("the check in {} failed", dir.display())))?;
     let hierarchy = Hierarchy::find(&format!("probe-{}", std::process::id()));
     hierarchy.leave();
     serde_json::to_writer(io::stdout(), &(ROOTLESS_IDS.get(), hierarchy.limits_memory()))
-        .map_err(StageError::of("cannot print the result"))
+        .map_err(StageError::context("cannot print the result"))
 }

@@ -17,7 +17,7 @@ use sandkeeper_agent_base::files::{self, FileFault};
 use sandkeeper_agent_base::overlay::with_own_directory;
 
 use crate::container_spec::{ContainerSpec, Restore};
-use crate::watch::there;
+use crate::watch::required;
 use crate::{RESUME, SandboxDir, StageError};
 
 /// The directory with CRIU's decrypted files, in the sandbox's directory.
@@ -34,14 +34,21 @@ const MAX_LOG_BYTES: u64 = 1 << 20;
 /// The kernel's limit.
 const MAX_HOSTNAME_BYTES: usize = 64;
 
-/// CRIU, and the descriptors that it inherits. The calling process must be in the sandbox's network, with the root
-/// mounted and the container's output as its standard output.
-pub(super) fn command(
+/// CRIU, ready to be executed.
+pub(super) struct Criu {
+    pub(super) command: Command,
+    /// The descriptors that its arguments name. They must stay open until the exec.
+    _inherited: Vec<OwnedFd>,
+}
+
+/// Prepares CRIU and its hook. The calling process must be in the sandbox's network, with the root mounted and the
+/// container's output as its standard output.
+pub(super) fn prepare(
     dir: &SandboxDir,
     container: &ContainerSpec,
     restore: &Restore,
     pid_file: &Path,
-) -> io::Result<(Command, Vec<OwnedFd>)> {
+) -> io::Result<Criu> {
     let files = dir.path().join(FILES);
     let hook = dir.path().join(FILES).join("hook");
     // An upgrade may have replaced the program's file. The shim still runs it.
@@ -80,7 +87,7 @@ pub(super) fn command(
         // The supervisor finds that its caller has gone.
         inherit(UnixStream::pair()?.0.into(), &format!("socket:[{inode}]"))?;
     }
-    Ok((command, inherited))
+    Ok(Criu { command, _inherited: inherited })
 }
 
 /// The first error in a log of CRIU, which names the cause. Blocks.
@@ -96,11 +103,11 @@ pub fn first_error(log: &Path) -> Option<String> {
 
 /// The hook. `spec` is in the sandbox's directory.
 pub(crate) fn resume(spec: &Path) -> Result<(), StageError> {
-    let dir = SandboxDir::new(spec.parent().unwrap_or(Path::new("/")).to_owned());
-    let spec = there(dir.read_spec(), "spec.json")?;
+    let dir = SandboxDir::containing(spec);
+    let spec = required(dir.read_spec(), "spec.json")?;
     let restore = spec.container.as_ref().and_then(|container| container.restore.as_ref());
-    let restore = there(Ok(restore), "the restore in spec.json")?;
-    let failed = || StageError::of("cannot rename the restored container");
+    let restore = required(Ok(restore), "the restore in spec.json")?;
+    let failed = || StageError::context("cannot rename the restored container");
     let pid = std::env::var("CRTOOLS_INIT_PID").map_err(io::Error::other).map_err(failed())?;
     set_names(&pid, &spec.sandbox.name).map_err(failed())?;
     let pending = dir.path().join(PENDING);
@@ -128,11 +135,9 @@ fn replace_files(pid: &str, restore: &Restore) -> io::Result<()> {
             let new = path.with_file_name(".sandkeeper-new");
             let _ = fs::remove_file(&new);
             let created = File::options().write(true).create_new(true).mode(mode).open(&new);
-            if created
-                .and_then(|mut file| file.write_all(&content))
-                .and_then(|()| fs::rename(&new, path))
-                .is_err()
-            {
+            let written = created.and_then(|mut file| file.write_all(&content));
+            let replaced = written.and_then(|()| fs::rename(&new, path));
+            if replaced.is_err() {
                 let _ = fs::remove_file(&new);
             }
         }

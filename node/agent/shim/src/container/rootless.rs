@@ -13,16 +13,22 @@ use nix::unistd::{User, getegid, geteuid};
 use sandkeeper_agent_base::userns::ROOTLESS_IDS;
 use sandkeeper_agent_base::{apparmor, files, netns, overlay};
 
-use super::fork_client::ForkClient;
-use super::{REMOVE, SandboxDir, StageError};
+use crate::forking::client::ForkClient;
+use crate::{REMOVE, SandboxDir, StageError};
 
 const APPARMOR_SWITCH: &str = "kernel.apparmor_restrict_unprivileged_userns";
-/// The settings that forbid user namespaces: the name, the forbidding value, and one that allows them.
-const SWITCHES: [(&str, &str, &str); 3] = [
-    ("user.max_user_namespaces", "0", "15000"),
-    ("kernel.unprivileged_userns_clone", "0", "1"),
-    (APPARMOR_SWITCH, "1", "0"),
+const SWITCHES: [Switch; 3] = [
+    Switch { name: "user.max_user_namespaces", forbidding: "0", allowing: "15000" },
+    Switch { name: "kernel.unprivileged_userns_clone", forbidding: "0", allowing: "1" },
+    Switch { name: APPARMOR_SWITCH, forbidding: "1", allowing: "0" },
 ];
+
+/// A kernel setting, with its value that forbids user namespaces and one that allows them.
+struct Switch {
+    name: &'static str,
+    forbidding: &'static str,
+    allowing: &'static str,
+}
 
 /// Enters the namespaces for the agent of `data_dir`, unless this process is root. It must have only one thread.
 /// `host_programs`: the agent also runs sandboxes without an image, which stay outside.
@@ -47,7 +53,7 @@ pub fn enter(data_dir: &Path, host_programs: bool) -> io::Result<()> {
     setns(mounts, CloneFlags::CLONE_NEWNS)?;
     // If it is gone or closed to this user, no relative path has worked before either.
     let _ = working_dir.and_then(std::env::set_current_dir);
-    note_ids()
+    record_ids()
 }
 
 /// Enters new namespaces with the same ids as an agent's, unless this process is root. It must have only one thread.
@@ -72,7 +78,7 @@ pub fn remove_dir(dir: &Path) -> io::Result<()> {
 }
 
 /// The helper of [`remove_dir`].
-pub(super) fn remove_inside(dir: &Path) -> Result<(), StageError> {
+pub(crate) fn remove_inside(dir: &Path) -> Result<(), StageError> {
     enter_new()?;
     Ok(files::remove(dir)?)
 }
@@ -91,14 +97,14 @@ fn namespaces_of_containers(data_dir: &Path) -> Option<[File; 2]> {
     })
 }
 
-pub(super) fn enter_new() -> Result<(), StageError> {
+pub(crate) fn enter_new() -> Result<(), StageError> {
     if geteuid().is_root() {
         return Ok(());
     }
     create().map_err(|error| {
         let setting =
             |name: &str| fs::read_to_string(Path::new("/proc/sys").join(name.replace('.', "/"))).ok();
-        StageError::of("cannot create a user namespace")(io::Error::other(format!(
+        StageError::context("cannot create a user namespace")(io::Error::other(format!(
             "{error}; {}",
             remedy(setting)
         )))
@@ -115,12 +121,13 @@ fn create() -> io::Result<()> {
         mapper.wait().is_ok_and(|status| status.success()) && released
     });
     if !has_ranges {
+        // Without the setuid helpers, a process may map only its own ids, and its group only after this.
         fs::write("/proc/self/setgroups", "deny")?;
         fs::write("/proc/self/uid_map", format!("0 {uid} 1"))?;
         fs::write("/proc/self/gid_map", format!("0 {gid} 1"))?;
     }
     overlay::unshare_mounts()?;
-    note_ids()
+    record_ids()
 }
 
 /// Starts a process that maps the user's subordinate ids once it reads a line. The setuid helpers work only from outside
@@ -154,7 +161,7 @@ fn subordinate_range(file: &str, owners: &[&str]) -> Option<(u32, u32)> {
     file.lines().rev().filter_map(range).max_by_key(|(_, count)| *count)
 }
 
-fn note_ids() -> io::Result<()> {
+fn record_ids() -> io::Result<()> {
     let map = fs::read_to_string("/proc/self/uid_map")?;
     ROOTLESS_IDS.get_or_init(|| {
         map.lines().filter_map(|line| line.split_whitespace().nth(2)?.parse::<u32>().ok()).sum()
@@ -164,10 +171,9 @@ fn note_ids() -> io::Result<()> {
 
 /// How to allow user namespaces. `setting` reads a kernel setting.
 fn remedy(setting: impl Fn(&str) -> Option<String>) -> String {
-    let forbids = |(name, forbidding, _): &(&str, &str, &str)| {
-        setting(name).is_some_and(|value| value.trim() == *forbidding)
-    };
-    let Some((name, _, allowing)) = SWITCHES.into_iter().find(forbids) else {
+    let forbids =
+        |switch: &Switch| setting(switch.name).is_some_and(|value| value.trim() == switch.forbidding);
+    let Some(Switch { name, allowing, .. }) = SWITCHES.into_iter().find(forbids) else {
         return "run as root, or outside a container that forbids user namespaces".to_owned();
     };
     if name == APPARMOR_SWITCH {

@@ -18,22 +18,22 @@ use rustix::event::{PollFd, PollFlags, poll};
 use rustix::process::{Pid, PidfdFlags, WaitOptions, pidfd_open};
 
 use super::launcher;
-use crate::children::{clear, next_ended};
-use crate::socket::given_socket;
-use crate::watch::there;
+use crate::forking::children::{ChildExit, kill_remaining, outcome_of, reap_next};
+use crate::forking::socket::given_socket;
+use crate::watch::required;
 use crate::{Outcome, SandboxDir, ShimProcess, StageError};
 
 /// Runs the step whose `spec.json` this is, until none of its processes is left.
 pub(crate) fn run(spec_path: &Path) -> Result<(), StageError> {
-    let agent = given_socket().map_err(StageError::of("cannot use the socket to the agent"))?;
-    SigSet::all().thread_set_mask().map_err(StageError::of("cannot block signals"))?;
-    prctl::set_child_subreaper(true).map_err(StageError::of("cannot become a subreaper"))?;
+    let agent = given_socket().map_err(StageError::context("cannot use the socket to the agent"))?;
+    SigSet::all().thread_set_mask().map_err(StageError::context("cannot block signals"))?;
+    prctl::set_child_subreaper(true).map_err(StageError::context("cannot become a subreaper"))?;
     let [dir, sandbox] =
         [1, 2].map(|up| SandboxDir::new(spec_path.ancestors().nth(up).unwrap_or(spec_path).into()));
-    let spec = there(dir.read_spec(), "spec.json")?;
-    let container = there(Ok(spec.container.as_ref()), "the container in spec.json")?;
+    let spec = required(dir.read_spec(), "spec.json")?;
+    let container = required(Ok(spec.container.as_ref()), "the container in spec.json")?;
     let mut watch =
-        Watch::new(&agent, &sandbox).map_err(StageError::of("cannot watch the build's sandbox"))?;
+        Watch::new(&agent, &sandbox).map_err(StageError::context("cannot watch the build's sandbox"))?;
     let launch = || {
         let output = PipeWriter::from(io::stdout().as_fd().try_clone_to_owned()?);
         // Container root could not open /dev/stdout otherwise.
@@ -43,10 +43,10 @@ pub(crate) fn run(spec_path: &Path) -> Result<(), StageError> {
             Fork::Child => launcher::become_runtime(&dir, &spec, container, &output, None),
         }
     };
-    let outcome = launch().and_then(|launcher| watch.attend(&dir, launcher));
-    clear()?;
+    let outcome = launch().and_then(|launcher| watch.wait_for_exit(&dir, launcher));
+    kill_remaining()?;
     let outcome = outcome.unwrap_or_else(|error| Outcome::Failed(error.to_string()));
-    serde_json::to_writer(&agent, &outcome).map_err(StageError::of("cannot respond to the agent"))
+    serde_json::to_writer(&agent, &outcome).map_err(StageError::context("cannot respond to the agent"))
 }
 
 /// Waits for children while the agent and the sandbox are alive.
@@ -55,7 +55,7 @@ struct Watch<'a> {
     shim: OwnedFd,
     exits: SignalFd,
     /// The first process may exit before its id is known.
-    reaped: Vec<(i32, Outcome)>,
+    reaped: Vec<ChildExit>,
 }
 
 impl<'a> Watch<'a> {
@@ -67,32 +67,29 @@ impl<'a> Watch<'a> {
         Ok(Self { agent, shim: pidfd_open(shim, PidfdFlags::empty())?, exits, reaped: Vec::new() })
     }
 
-    fn attend(&mut self, dir: &SandboxDir, launcher: i32) -> io::Result<Outcome> {
+    fn wait_for_exit(&mut self, dir: &SandboxDir, launcher: i32) -> io::Result<Outcome> {
         if self.wait_for(launcher)? != Outcome::Exited(0) {
-            let reason = launcher::logged(dir).unwrap_or_else(|| "see the step's output".to_owned());
+            let reason =
+                launcher::last_logged_line(dir).unwrap_or_else(|| "see the step's output".to_owned());
             return Ok(Outcome::Failed(format!("cannot start the command: {reason}")));
         }
         let pid = launcher::first_pid(dir)?;
-        if let Some(first) = ShimProcess::of(pid).filter(|_| self.outcome_of(pid).is_none()) {
+        if let Some(first) = ShimProcess::find(pid).filter(|_| outcome_of(&self.reaped, pid).is_none()) {
             dir.write_first_process(&first).map_err(|fault| fault.source)?;
         }
         self.wait_for(pid)
-    }
-
-    fn outcome_of(&self, pid: i32) -> Option<Outcome> {
-        self.reaped.iter().find(|(child, _)| *child == pid).map(|(_, outcome)| outcome.clone())
     }
 
     fn wait_for(&mut self, pid: i32) -> io::Result<Outcome> {
         loop {
             while self.exits.read_signal()?.is_some() {}
             let reaping = loop {
-                match next_ended(WaitOptions::NOHANG) {
+                match reap_next(WaitOptions::NOHANG) {
                     Ok(Some(child)) => self.reaped.push(child),
                     other => break other,
                 }
             };
-            if let Some(outcome) = self.outcome_of(pid) {
+            if let Some(outcome) = outcome_of(&self.reaped, pid) {
                 return Ok(outcome);
             }
             reaping?;

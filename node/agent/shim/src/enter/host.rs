@@ -20,9 +20,14 @@ pub struct Host {
 
 impl Host {
     /// The process with this id; `None`: there is none. Reads /proc.
-    pub fn of(pid: i32) -> Option<Self> {
+    pub fn find(pid: i32) -> Option<Self> {
         let stat = Process::new(pid).and_then(|process| process.stat()).ok()?;
         Some(Self { pid, start_ticks: stat.starttime })
+    }
+
+    /// The earlier name of [`Self::find`].
+    pub fn of(pid: i32) -> Option<Self> {
+        Self::find(pid)
     }
 
     /// Opens the root directory of the process.
@@ -32,7 +37,7 @@ impl Host {
     pub fn root(&self) -> io::Result<File> {
         let root = File::open(format!("/proc/{}/root", self.pid))?;
         // Checked afterwards, because the id may have been reused.
-        if Self::of(self.pid) == Some(*self) { Ok(root) } else { Err(io::ErrorKind::NotFound.into()) }
+        if Self::find(self.pid) == Some(*self) { Ok(root) } else { Err(io::ErrorKind::NotFound.into()) }
     }
 
     /// The first process of the sandbox under a shim; `None`: there is none any more.
@@ -40,14 +45,14 @@ impl Host {
     /// # Errors
     /// If /proc can't be read.
     pub fn under(shim: &ShimProcess) -> io::Result<Option<Self>> {
-        let known = |pid| Process::new(pid).and_then(|process| process.stat()).ok();
-        if known(shim.pid).is_none_or(|stat| stat.starttime != shim.start_ticks) {
+        let stat_of = |pid| Process::new(pid).and_then(|process| process.stat()).ok();
+        if stat_of(shim.pid).is_none_or(|stat| stat.starttime != shim.start_ticks) {
             return Ok(None);
         }
         // With a PID namespace, the shim's only child is its first process.
         let listed = fs::read_to_string(format!("/proc/{0}/task/{0}/children", shim.pid));
         let first = match listed {
-            Ok(children) => children.split_whitespace().next().and_then(|pid| known(pid.parse().ok()?)),
+            Ok(children) => children.split_whitespace().next().and_then(|pid| stat_of(pid.parse().ok()?)),
             // Kernels may lack that list.
             Err(_) => all_processes()
                 .map_err(io::Error::other)?
@@ -67,6 +72,6 @@ impl Host {
         let open = |name: &&str| File::open(PathBuf::from(format!("/proc/{}/ns/{name}", self.pid)));
         let opened = names.iter().map(open).collect::<Result<_, _>>().map_err(|_| gone())?;
         // Checked after opening, because the id may have been reused.
-        if Self::of(self.pid) == Some(*self) { Ok(opened) } else { Err(gone()) }
+        if Self::find(self.pid) == Some(*self) { Ok(opened) } else { Err(gone()) }
     }
 }

@@ -15,7 +15,8 @@ use sandkeeper_agent_base::overlay::{Overlay, unshare_mounts};
 
 use super::copy::copy;
 use super::protocol::{FilesTask, Order, Report, Task};
-use crate::children::detach_from_parent;
+use crate::cgroup::{Group, join_groups};
+use crate::forking::children::detach_from_parent;
 use crate::{GUEST, StageError, second_stage, supervisor};
 
 /// The namespaces to enter, except the PID namespace. The mount namespace comes last, because it hides the others'
@@ -30,7 +31,7 @@ const NAMESPACES: [(&str, CloneFlags); 4] = [
 /// Runs the task as a child of the stage outside, which listens at `outside`. Returns the exit code.
 pub(super) fn run(order: Order, files: Vec<OwnedFd>, outside: &UnixStream) -> i32 {
     let files = <[OwnedFd; 3]>::try_from(files)
-        .map_err(|_| StageError::of("expected 3 file descriptors")(io::ErrorKind::InvalidInput));
+        .map_err(|_| StageError::context("expected 3 file descriptors")(io::ErrorKind::InvalidInput));
     let error = match enter(&order, outside).and(files) {
         Ok(files) => match order.task {
             Task::Supervise { envs } => become_supervisor(&envs, files),
@@ -43,7 +44,7 @@ pub(super) fn run(order: Order, files: Vec<OwnedFd>, outside: &UnixStream) -> i3
                     Report::Started.send(outside);
                     return i32::from(!copy(Path::new("/"), &FilesTask::Read { path }, files));
                 }
-                Err(error) => StageError::of("cannot mount the container's files")(error),
+                Err(error) => StageError::context("cannot mount the container's files")(error),
             },
         },
         Err(error) => error,
@@ -55,19 +56,15 @@ pub(super) fn run(order: Order, files: Vec<OwnedFd>, outside: &UnixStream) -> i3
 /// Joins the session, groups, limits and namespaces of the sandbox's main command.
 fn enter(order: &Order, outside: &UnixStream) -> Result<(), StageError> {
     detach_from_parent(outside)?;
-    setsid().map_err(StageError::of("cannot create a session"))?;
-    for group in &order.groups {
-        group
-            .join()
-            .map_err(StageError::of(format!("cannot join control group {}", group.path.display())))?;
-    }
+    setsid().map_err(StageError::context("cannot create a session"))?;
+    join_groups(&order.groups, Group::join)?;
     second_stage::limit(order.open_files, None)?;
-    prctl::set_no_new_privs().map_err(StageError::of("cannot set no_new_privs"))?;
+    prctl::set_no_new_privs().map_err(StageError::context("cannot set no_new_privs"))?;
     let Some(host) = &order.host else { return Ok(()) };
     let namespaces = host.namespaces(&NAMESPACES.map(|(name, _)| name))?;
     for (namespace, (name, kind)) in namespaces.iter().zip(NAMESPACES) {
         setns(namespace, kind)
-            .map_err(StageError::of(format!("cannot enter the sandbox's {name} namespace")))?;
+            .map_err(StageError::context(format!("cannot enter the sandbox's {name} namespace")))?;
     }
     Ok(())
 }
@@ -85,7 +82,7 @@ fn change_root(overlay: &Overlay) -> io::Result<()> {
 fn become_supervisor(envs: &BTreeMap<String, String>, [stdin, stdout, stderr]: [OwnedFd; 3]) -> StageError {
     let mut command = Command::new("/proc/self/exe");
     command.arg0("sandkeeper").args([GUEST, supervisor::SIDE]).env_clear().envs(envs).current_dir("/");
-    StageError::of("cannot run this program in the sandbox")(
+    StageError::context("cannot run this program in the sandbox")(
         command.stdin(stdin).stdout(stdout).stderr(stderr).exec(),
     )
 }

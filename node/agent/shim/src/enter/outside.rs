@@ -16,8 +16,8 @@ use rustix::process::WaitOptions;
 
 use super::inside;
 use super::protocol::{Order, Report};
-use crate::children::{next_ended, wait_for};
-use crate::socket::{given_socket, receive};
+use crate::forking::children::{reap_next, wait_for};
+use crate::forking::socket::{Received, given_socket, receive_with_files};
 use crate::{Outcome, StageError};
 
 /// How long a command may take to end once its caller has gone, before it is killed.
@@ -25,17 +25,17 @@ const GRACE: Duration = Duration::from_secs(3);
 
 /// Runs the stage.
 pub(crate) fn run() -> Result<(), StageError> {
-    let agent = given_socket().map_err(StageError::of("cannot use the socket to the agent"))?;
+    let agent = given_socket().map_err(StageError::context("cannot use the socket to the agent"))?;
     // Leave the agent's process group to avoid terminal signals, and block signals so that none is missed.
-    setsid().map_err(StageError::of("cannot create a session"))?;
-    SigSet::all().thread_set_mask().map_err(StageError::of("cannot block signals"))?;
+    setsid().map_err(StageError::context("cannot create a session"))?;
+    SigSet::all().thread_set_mask().map_err(StageError::context("cannot block signals"))?;
     let children =
         SignalFd::with_flags(&SigSet::from(Signal::SIGCHLD), SfdFlags::SFD_CLOEXEC | SfdFlags::SFD_NONBLOCK)
-            .map_err(StageError::of("cannot watch for the command's exit"))?;
-    let received = receive(&agent).map_err(StageError::of("cannot read the request"))?;
-    let Some((order, files)) = received else { return Ok(()) };
+            .map_err(StageError::context("cannot watch for the command's exit"))?;
+    let received = receive_with_files(&agent).map_err(StageError::context("cannot read the request"))?;
+    let Some(Received { message: order, files }) = received else { return Ok(()) };
     let begun = prepare(&order).and_then(|pair| {
-        Ok((pair, fork().map_err(StageError::of("cannot start a process in the sandbox"))?))
+        Ok((pair, fork().map_err(StageError::context("cannot start a process in the sandbox"))?))
     });
     let started = match begun {
         Ok(((socket, theirs), Fork::Child)) => {
@@ -53,7 +53,7 @@ pub(crate) fn run() -> Result<(), StageError> {
     match started {
         Ok((command, Report::Started)) => {
             Report::Started.send(&agent);
-            Attendant { agent, children, command, kill_at: None }.run()
+            TaskMonitor { agent, children, command, kill_at: None }.run()
         }
         Ok((command, report)) => {
             // It ends by itself, and quickly.
@@ -74,11 +74,11 @@ fn prepare(order: &Order) -> Result<(UnixStream, UnixStream), StageError> {
         let namespace = host.namespaces(&["pid"])?;
         // For its children only.
         setns(&namespace[0], CloneFlags::CLONE_NEWPID)
-            .map_err(StageError::of("cannot enter the sandbox's PID namespace"))?;
+            .map_err(StageError::context("cannot enter the sandbox's PID namespace"))?;
     }
     // The child cannot be inspected from the sandbox. An exec makes it dumpable again.
-    prctl::set_dumpable(false).map_err(StageError::of("cannot clear the dumpable flag"))?;
-    UnixStream::pair().map_err(StageError::of("cannot create a socket"))
+    prctl::set_dumpable(false).map_err(StageError::context("cannot clear the dumpable flag"))?;
+    UnixStream::pair().map_err(StageError::context("cannot create a socket"))
 }
 
 /// Reads the first report of the inside stage.
@@ -86,18 +86,19 @@ fn read_first_report(socket: &UnixStream) -> Result<Report, StageError> {
     let mut first = String::new();
     BufReader::new(socket)
         .read_line(&mut first)
-        .map_err(StageError::of("cannot read the command's start status"))?;
+        .map_err(StageError::context("cannot read the command's start status"))?;
     // End of file means that the exec closed the socket.
     if first.is_empty() { Ok(Report::Started) } else { parse_report(&first) }
 }
 
 fn parse_report(line: &str) -> Result<Report, StageError> {
-    serde_json::from_str(line)
-        .map_err(|error| StageError::of("cannot parse the command's start status")(io::Error::from(error)))
+    serde_json::from_str(line).map_err(|error| {
+        StageError::context("cannot parse the command's start status")(io::Error::from(error))
+    })
 }
 
 /// Waits for a running task.
-struct Attendant {
+struct TaskMonitor {
     agent: UnixStream,
     children: SignalFd,
     command: Pid,
@@ -105,9 +106,11 @@ struct Attendant {
     kill_at: Option<Instant>,
 }
 
-impl Attendant {
+impl TaskMonitor {
     fn run(&mut self) -> Result<(), StageError> {
-        self.agent.set_nonblocking(true).map_err(StageError::of("cannot use the socket to the agent"))?;
+        self.agent
+            .set_nonblocking(true)
+            .map_err(StageError::context("cannot use the socket to the agent"))?;
         loop {
             if let Some(end) = reap()? {
                 end.send(&self.agent);
@@ -135,7 +138,7 @@ impl Attendant {
         };
         match poll(&mut sources, timeout.as_ref()) {
             Ok(_) | Err(rustix::io::Errno::INTR) => Ok(()),
-            Err(error) => Err(StageError::of("cannot wait for the command")(io::Error::from(error))),
+            Err(error) => Err(StageError::context("cannot wait for the command")(io::Error::from(error))),
         }
     }
 
@@ -162,8 +165,8 @@ impl Attendant {
 
 /// Reaps the command, which is the only child, if it has exited.
 fn reap() -> Result<Option<Report>, StageError> {
-    let ended = next_ended(WaitOptions::NOHANG).map_err(StageError::of("cannot wait for the command"))?;
-    Ok(ended.and_then(|(_, outcome)| match outcome {
+    let ended = reap_next(WaitOptions::NOHANG).map_err(StageError::context("cannot wait for the command"))?;
+    Ok(ended.and_then(|child| match child.outcome {
         Outcome::Exited(code) => Some(Report::Exited(code)),
         Outcome::Signalled(number) => Some(Report::Signalled(number)),
         Outcome::Failed(_) => None,

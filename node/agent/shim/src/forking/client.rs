@@ -1,4 +1,4 @@
-//! The agent's client of the shim server ([`crate::shim`]), which forks guards and exec helpers.
+//! The agent's client of the shim server, which forks guards and exec helpers.
 
 use std::ffi::OsStr;
 use std::fs::File;
@@ -13,11 +13,11 @@ use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
 
+use super::server::{BEGUN, ForkResponse};
 use crate::ShimProcess;
-use crate::fork_server::{BEGUN, ForkResponse};
 
 /// A response normally takes less than a millisecond.
-const DEADLINE: Duration = Duration::from_secs(10);
+const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// See [`ForkClient::outside`].
 static OUTSIDE: OnceLock<ForkClient> = OnceLock::new();
@@ -45,7 +45,7 @@ impl ForkClient {
     }
 
     /// Starts a server that stays in the current namespaces when this process leaves them.
-    pub(super) fn keep_outside(data_dir: PathBuf) -> io::Result<()> {
+    pub(crate) fn keep_outside(data_dir: PathBuf) -> io::Result<()> {
         let client = OUTSIDE.get_or_init(|| Self::new("/proc/self/exe".into(), data_dir));
         *client.server() = Some(Server::start(&client.program, &client.data_dir)?);
         Ok(())
@@ -59,10 +59,10 @@ impl ForkClient {
     /// Forks a process with these arguments, and with `files` as its standard input, output and error. Blocks briefly.
     /// If the response is lost, the process may be running despite the error.
     pub fn start(&self, arguments: &[&OsStr], files: [BorrowedFd<'_>; 3]) -> io::Result<ShimProcess> {
-        let mut place = self.server();
+        let mut slot = self.server();
         // The server may have been killed since the last request.
-        if let Some(server) = place.take()
-            && let Some(response) = server.ask(&mut place, arguments, files)?
+        if let Some(server) = slot.take()
+            && let Some(response) = server.request(&mut slot, arguments, files)?
         {
             return response.map_err(io::Error::other);
         }
@@ -70,7 +70,7 @@ impl ForkClient {
             return Err(io::Error::other("the shim server for host programs was killed; restart the agent"));
         }
         let server = Server::start(&self.program, &self.data_dir)?;
-        let response = server.ask(&mut place, arguments, files)?;
+        let response = server.request(&mut slot, arguments, files)?;
         let killed = || io::Error::new(io::ErrorKind::BrokenPipe, "the shim server was killed");
         response.ok_or_else(killed)?.map_err(io::Error::other)
     }
@@ -92,8 +92,8 @@ impl ForkClient {
 impl Server {
     fn start(program: &PathBuf, data_dir: &PathBuf) -> io::Result<Self> {
         let (socket, theirs) = UnixStream::pair()?;
-        socket.set_read_timeout(Some(DEADLINE))?;
-        socket.set_write_timeout(Some(DEADLINE))?;
+        socket.set_read_timeout(Some(TIMEOUT))?;
+        socket.set_write_timeout(Some(TIMEOUT))?;
         let mut command = Command::new(program);
         command.arg0("sandkeeper").arg(crate::SERVER).arg(data_dir).env_clear().current_dir("/");
         let process = command.stdin(Stdio::from(OwnedFd::from(theirs))).stdout(Stdio::null()).spawn()?;
@@ -101,19 +101,19 @@ impl Server {
     }
 
     /// Sends one request. `None`: the server exited before it acted. A server that is still usable is put back in
-    /// `place`.
-    fn ask(
+    /// `slot`.
+    fn request(
         mut self,
-        place: &mut Option<Self>,
+        slot: &mut Option<Self>,
         arguments: &[&OsStr],
         files: [BorrowedFd<'_>; 3],
     ) -> io::Result<Option<ForkResponse>> {
         let mut line = String::new();
         // Requests are sequential, so nothing follows the line.
-        let asked = crate::send(&self.socket, &arguments, &files)
+        let sent = crate::send(&self.socket, &arguments, &files)
             .and_then(|()| BufReader::new(&self.socket).read_line(&mut line));
         if let Some(response) = line.strip_prefix(BEGUN).filter(|response| response.ends_with('\n')) {
-            *place = Some(self);
+            *slot = Some(self);
             return Ok(Some(serde_json::from_str(response)?));
         }
         // Killing the server discards any unread request.
@@ -122,7 +122,7 @@ impl Server {
         if line.is_empty() {
             return Ok(None);
         }
-        asked?;
+        sent?;
         Err(io::Error::new(io::ErrorKind::BrokenPipe, "the shim server was killed while starting a process"))
     }
 }

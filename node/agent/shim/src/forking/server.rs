@@ -20,46 +20,47 @@ use procfs::process::Process;
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::process::WaitOptions;
 
-use super::children::{next_ended, wait_for};
-use super::files::VERSION;
-use super::socket::{given_socket, receive};
-use super::{ShimProcess, StageError};
+use super::children::{reap_next, wait_for};
+use super::socket::{Received, given_socket, receive_with_files};
+use crate::files::VERSION;
+use crate::{ShimProcess, StageError};
 
-/// Sent before a request is carried out and answered.
+/// Sent before a request is carried out, and so before its response.
 pub(crate) const BEGUN: &str = ".";
 
 /// The response to a request: the new process, or an error.
 pub(crate) type ForkResponse = Result<ShimProcess, String>;
 
 /// Serves until the agent is gone, and returns `None`. In each forked child, it returns the child's arguments.
-pub(super) fn run() -> Result<Option<Vec<OsString>>, StageError> {
-    let agent = given_socket().map_err(StageError::of("cannot use the socket to the agent"))?;
-    prctl::set_name(c"shim-server").map_err(StageError::of("cannot set the process name"))?;
+pub(crate) fn run() -> Result<Option<Vec<OsString>>, StageError> {
+    let agent = given_socket().map_err(StageError::context("cannot use the socket to the agent"))?;
+    prctl::set_name(c"shim-server").map_err(StageError::context("cannot set the process name"))?;
     // Ctrl-C in the agent's terminal must stop only the agent, not its sandboxes.
-    setsid().map_err(StageError::of("cannot create a session"))?;
-    let ends = SigSet::from(Signal::SIGCHLD);
-    ends.thread_block().map_err(StageError::of("cannot block a signal"))?;
-    let ended = SignalFd::with_flags(&ends, SfdFlags::SFD_CLOEXEC | SfdFlags::SFD_NONBLOCK)
-        .map_err(StageError::of("cannot watch for child exits"))?;
+    setsid().map_err(StageError::context("cannot create a session"))?;
+    let exit_signal = SigSet::from(Signal::SIGCHLD);
+    exit_signal.thread_block().map_err(StageError::context("cannot block a signal"))?;
+    let exits = SignalFd::with_flags(&exit_signal, SfdFlags::SFD_CLOEXEC | SfdFlags::SFD_NONBLOCK)
+        .map_err(StageError::context("cannot watch for child exits"))?;
     loop {
-        let mut sources = [PollFd::new(&agent, PollFlags::IN), PollFd::new(&ended, PollFlags::IN)];
+        let mut sources = [PollFd::new(&agent, PollFlags::IN), PollFd::new(&exits, PollFlags::IN)];
         match poll(&mut sources, None) {
             Ok(_) | Err(rustix::io::Errno::INTR) => {}
-            Err(error) => return Err(StageError::of("cannot wait for requests")(error)),
+            Err(error) => return Err(StageError::context("cannot wait for requests")(error)),
         }
-        let is_asked = !sources[0].revents().is_empty();
-        while let Ok(Some(_)) = ended.read_signal() {}
-        while let Ok(Some(_)) = next_ended(WaitOptions::NOHANG) {}
-        if !is_asked {
+        let has_request = !sources[0].revents().is_empty();
+        while let Ok(Some(_)) = exits.read_signal() {}
+        while let Ok(Some(_)) = reap_next(WaitOptions::NOHANG) {}
+        if !has_request {
             continue;
         }
-        let received = receive::<Vec<OsString>>(&agent).map_err(StageError::of("cannot read a request"))?;
-        let Some((arguments, files)) = received else { return Ok(None) };
+        let received = receive_with_files::<Vec<OsString>>(&agent)
+            .map_err(StageError::context("cannot read a request"))?;
+        let Some(Received { message: arguments, files }) = received else { return Ok(None) };
         // If the response is lost, this tells the agent that the fork may have happened.
-        send(&agent, BEGUN).map_err(StageError::of("cannot respond to the agent"))?;
+        send(&agent, BEGUN).map_err(StageError::context("cannot respond to the agent"))?;
         let response = match fork() {
             Ok(Fork::Child) => {
-                ends.thread_unblock().map_err(StageError::of("cannot unblock a signal"))?;
+                exit_signal.thread_unblock().map_err(StageError::context("cannot unblock a signal"))?;
                 set_up_child(&arguments, files)?;
                 return Ok(Some(arguments));
             }
@@ -69,8 +70,8 @@ pub(super) fn run() -> Result<Option<Vec<OsString>>, StageError> {
         // Only the child keeps these, so its close is the last.
         drop(files);
         let response =
-            serde_json::to_string(&response).map_err(StageError::of("cannot respond to the agent"))?;
-        send(&agent, &format!("{response}\n")).map_err(StageError::of("cannot respond to the agent"))?;
+            serde_json::to_string(&response).map_err(StageError::context("cannot respond to the agent"))?;
+        send(&agent, &format!("{response}\n")).map_err(StageError::context("cannot respond to the agent"))?;
     }
 }
 
@@ -83,9 +84,9 @@ fn set_up_child(arguments: &[OsString], files: Vec<OwnedFd>) -> Result<(), Stage
     dup2_stdin(stdin)
         .and_then(|()| dup2_stdout(stdout))
         .and_then(|()| dup2_stderr(stderr))
-        .map_err(StageError::of("cannot redirect the standard streams"))?;
+        .map_err(StageError::context("cannot redirect the standard streams"))?;
     if let Some(name) = arguments.get(1).and_then(|name| CString::new(name.clone().into_vec()).ok()) {
-        prctl::set_name(&name).map_err(StageError::of("cannot set the process name"))?;
+        prctl::set_name(&name).map_err(StageError::context("cannot set the process name"))?;
     }
     Ok(())
 }

@@ -5,8 +5,8 @@ use std::{fs, io};
 
 use procfs::process::{MountInfo, Process};
 
+use crate::cgroup::tree::{ignore_missing, walk};
 use crate::cgroup::{FREEZER_STATE, Group, THAWED};
-use crate::cgroup_tree::{absent_is_good, walk};
 
 /// The control file of version 2.
 const FREEZE: &str = "cgroup.freeze";
@@ -66,7 +66,7 @@ impl Freezer {
     /// Kills the processes if they are frozen, and thaws them so that they die. They run no more code.
     pub fn kill_and_thaw(&self) -> io::Result<()> {
         let (Self::V1(path) | Self::V2(path)) = self;
-        let group = Group { path: path.clone(), settings: Vec::new() };
+        let group = Group::without_limits(path.clone());
         let killed = if self.is_frozen().unwrap_or(false) { group.kill().map(drop) } else { Ok(()) };
         match self {
             // A nesting container may have paused containers of its own.
@@ -78,7 +78,7 @@ impl Freezer {
 
     /// Thaws the processes. A group that has been removed is not an error.
     pub fn thaw(&self) -> io::Result<()> {
-        absent_is_good(match self {
+        ignore_missing(match self {
             Self::V1(path) => fs::write(path.join(FREEZER_STATE), THAWED),
             Self::V2(path) => fs::write(path.join(FREEZE), "0"),
         })

@@ -27,7 +27,7 @@ pub fn freeze(spec: &ShimSpec, shim: ShimProcess) -> io::Result<()> {
         return wait_until(|| freezer.is_frozen());
     }
     let mut stopper = signals::Stopper::default();
-    wait_until(|| Ok(stopper.advance(signals::of_sandbox(spec, shim)?)))
+    wait_until(|| Ok(stopper.advance(signals::sandbox_members(spec, shim)?)))
 }
 
 /// Thaws a process sandbox. Does nothing if it is not frozen.
@@ -36,7 +36,7 @@ pub fn thaw(dir: &SandboxDir, spec: &ShimSpec, shim: ShimProcess) -> io::Result<
     match Freezer::among(&spec.groups) {
         Some(freezer) => freezer.thaw(),
         None if dir.is_marked_frozen() => {
-            signals::of_sandbox(spec, shim).map(|members| signals::continue_all(&members))
+            signals::sandbox_members(spec, shim).map(|members| signals::continue_all(&members))
         }
         None => Ok(()),
     }
@@ -45,10 +45,10 @@ pub fn thaw(dir: &SandboxDir, spec: &ShimSpec, shim: ShimProcess) -> io::Result<
 /// Sends SIGSTOP or SIGCONT to the processes in a control group.
 pub fn set_stopped(group: &Path, stopped: bool) -> io::Result<()> {
     if !stopped {
-        return signals::of_group(group).map(|members| signals::continue_all(&members));
+        return signals::group_members(group).map(|members| signals::continue_all(&members));
     }
     let mut stopper = signals::Stopper::default();
-    wait_until(|| Ok(stopper.advance(signals::of_group(group)?)))
+    wait_until(|| Ok(stopper.advance(signals::group_members(group)?)))
 }
 
 fn wait_until(mut is_frozen: impl FnMut() -> io::Result<bool>) -> io::Result<()> {

@@ -41,7 +41,9 @@ impl Stopper {
             }
         }
         let is_stopped = running.is_empty();
-        std::mem::replace(&mut self.was_stopped, is_stopped) && is_stopped
+        let is_settled = self.was_stopped && is_stopped;
+        self.was_stopped = is_stopped;
+        is_settled
     }
 }
 
@@ -54,12 +56,12 @@ pub(super) fn continue_all(members: &[Stat]) {
 }
 
 /// The processes of a process sandbox. Parents precede their children.
-pub(super) fn of_sandbox(spec: &ShimSpec, shim: ShimProcess) -> io::Result<Vec<Stat>> {
-    Ok(members(spec, Some(shim))?.into_iter().map(|(stat, _)| stat).collect())
+pub(super) fn sandbox_members(spec: &ShimSpec, shim: ShimProcess) -> io::Result<Vec<Stat>> {
+    Ok(members(spec, Some(shim))?.into_iter().map(|member| member.stat).collect())
 }
 
 /// The processes in a control group, oldest first, so that parents precede their children.
-pub(super) fn of_group(group: &Path) -> io::Result<Vec<Stat>> {
+pub(super) fn group_members(group: &Path) -> io::Result<Vec<Stat>> {
     let listed = std::fs::read_to_string(group.join("cgroup.procs"))?;
     let stat = |pid: &str| Process::new(pid.parse().ok()?).and_then(|process| process.stat()).ok();
     let mut found: Vec<_> = listed.lines().filter_map(stat).collect();

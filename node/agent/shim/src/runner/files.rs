@@ -12,23 +12,23 @@ use rustix::fs::{CWD, Mode, OFlags, ResolveFlags, openat2};
 
 use super::protocol::{FEEDBACK, FILES_BYTES, NEXT_PASS, NewFile, Setup};
 use crate::StageError;
-use crate::socket::{receive_any, send};
+use crate::forking::socket::{Received, receive, send};
 
 /// Writes the files that arrive on `socket`.
 pub(super) fn write_all(setup: &Setup, socket: &UnixStream) -> Result<(), StageError> {
     let dir = &setup.working_dir;
     create_directories(setup, dir)
         .and_then(|()| give(setup, &open(dir, OFlags::DIRECTORY)?))
-        .map_err(StageError::of(format!("cannot create the working directory {}", dir.display())))?;
-    while let Some((file, content)) =
-        receive_any::<NewFile>(socket).map_err(StageError::of("cannot receive a file"))?
+        .map_err(StageError::context(format!("cannot create the working directory {}", dir.display())))?;
+    while let Some(Received { message: file, files: content }) =
+        receive::<NewFile>(socket).map_err(StageError::context("cannot receive a file"))?
     {
         let written = write(setup, &file, content).map_err(|error| match error.kind() {
             ErrorKind::StorageFull => io::Error::other(format!("the files exceed {} MiB", FILES_BYTES >> 20)),
             ErrorKind::CrossesDevices => io::Error::other("it is in /dev or /proc"),
             _ => error,
         });
-        written.map_err(StageError::of(format!("cannot write {}", file.path)))?;
+        written.map_err(StageError::context(format!("cannot write {}", file.path)))?;
     }
     Ok(())
 }

@@ -22,8 +22,8 @@ use super::filter::RunFilter;
 use super::protocol::{Action, FILES_BYTES, Limits, Report, Setup};
 use super::sample::Sample;
 use super::{files, root, saved};
-use crate::children::next_ended;
-use crate::socket::send;
+use crate::forking::children::{outcome_of, reap_next};
+use crate::forking::socket::send;
 use crate::{Outcome, StageError};
 
 /// How often the processes of a run without control groups are measured.
@@ -45,13 +45,14 @@ pub(super) fn run(
     streams: Vec<OwnedFd>,
 ) -> Result<(), StageError> {
     let respond = |report: Report| {
-        send(socket, &Ok::<_, String>(report), &[]).map_err(StageError::of("cannot respond"))
+        send(socket, &Ok::<_, String>(report), &[]).map_err(StageError::context("cannot respond"))
     };
     let enter = |keeps_files, memory| {
-        unshare(CloneFlags::CLONE_NEWNS).map_err(StageError::of("cannot create a mount namespace"))?;
-        root::enter(setup, keeps_files, memory).map_err(StageError::of("cannot mount the root file system"))
+        unshare(CloneFlags::CLONE_NEWNS).map_err(StageError::context("cannot create a mount namespace"))?;
+        root::enter(setup, keeps_files, memory)
+            .map_err(StageError::context("cannot mount the root file system"))
     };
-    let join = || command::join(groups).map_err(StageError::of("cannot join the control groups"));
+    let join = || command::join(groups).map_err(StageError::context("cannot join the control groups"));
     let run = match action {
         Action::Run(run) => run,
         Action::Write => {
@@ -61,31 +62,33 @@ pub(super) fn run(
             return respond(Report::default());
         }
         Action::Save => {
-            saved::save(streams).map_err(StageError::of("cannot save the compiled program"))?;
+            saved::save(streams).map_err(StageError::context("cannot save the compiled program"))?;
             return respond(Report::default());
         }
         Action::Restore => {
             join()?;
-            saved::restore(streams).map_err(StageError::of("cannot restore the compiled program"))?;
+            saved::restore(streams).map_err(StageError::context("cannot restore the compiled program"))?;
             return respond(Report::default());
         }
     };
     enter(run.keeps_files, run.limits.memory)?;
     if let Some(pass) = run.pass {
         files::prepare_feedback(setup, pass)
-            .map_err(StageError::of("cannot create the feedback directory"))?;
+            .map_err(StageError::context("cannot create the feedback directory"))?;
     }
-    isolate(setup).map_err(StageError::of("cannot create namespaces"))?;
+    isolate(setup).map_err(StageError::context("cannot create namespaces"))?;
     let started = command::start(setup, filter, run, groups, streams)
-        .map_err(StageError::of("cannot confine the command"))?;
-    let mut report = attend(started, &run.limits, socket, allocations.listener.as_ref(), groups.is_empty())
-        .map_err(StageError::of("cannot wait for the command"))?;
+        .map_err(StageError::context("cannot confine the command"))?;
+    let mut report =
+        wait_for_exit(started, &run.limits, socket, allocations.listener.as_ref(), groups.is_empty())
+            .map_err(StageError::context("cannot wait for the command"))?;
+    // The kernel kills a program whose static arrays are too large while loading it, before any call of `mmap`.
     if report.outcome == Some(Outcome::Signalled(Signal::SIGSEGV as i32)) {
         let program = files::read(setup, &run.command[0]);
         report.has_huge_allocation |= program.and_then(|file| allocations.are_in(&file)).unwrap_or(false);
     }
     respond(report)?;
-    files::collect(setup, &run.collect, socket).map_err(StageError::of("cannot collect files"))
+    files::collect(setup, &run.collect, socket).map_err(StageError::context("cannot collect files"))
 }
 
 fn isolate(setup: &Setup) -> io::Result<()> {
@@ -97,18 +100,18 @@ fn isolate(setup: &Setup) -> io::Result<()> {
     Ok(())
 }
 
-/// Sends interim reports until the command exits or is cancelled. Then kills and reaps all processes. With `enforces`,
+/// Sends interim reports until the command exits or is cancelled. Then kills and reaps all processes. With `enforces_limits`,
 /// it also applies the limits that control groups otherwise would.
-fn attend(
+fn wait_for_exit(
     started: Started,
     limits: &Limits,
     socket: &UnixStream,
     allocations: Option<&OwnedFd>,
-    enforces: bool,
+    enforces_limits: bool,
 ) -> io::Result<Report> {
     let exits = SignalFd::with_flags(&Signal::SIGCHLD.into(), SfdFlags::SFD_NONBLOCK)?;
     let elapsed = || Duration::from_nanos(BootTime::now().0.saturating_sub(started.at.0));
-    let longest = if enforces { SAMPLE_INTERVAL } else { MAX_INTERVAL };
+    let longest = if enforces_limits { SAMPLE_INTERVAL } else { MAX_INTERVAL };
     let interval = (limits.wall_time / SAMPLES).clamp(Duration::from_millis(1), longest);
     let mut report = Report::default();
     let mut last = Sample { is_active: true, ..Sample::default() };
@@ -116,10 +119,10 @@ fn attend(
     let mut due = interval;
     loop {
         exits.read_signal()?;
-        let reaping = std::iter::from_fn(|| next_ended(WaitOptions::NOHANG).ok().flatten());
+        let reaping = std::iter::from_fn(|| reap_next(WaitOptions::NOHANG).ok().flatten());
         let reaped: Vec<_> = reaping.take(REAPED_AT_ONCE).collect();
-        if let Some((_, outcome)) = reaped.iter().find(|(pid, _)| *pid == started.pid) {
-            report.outcome = Some(started.failure.map_or_else(|| outcome.clone(), Outcome::Failed));
+        if let Some(outcome) = outcome_of(&reaped, started.pid) {
+            report.outcome = Some(started.failure.map_or(outcome, Outcome::Failed));
             break;
         }
         if elapsed() >= due {
@@ -131,16 +134,18 @@ fn attend(
             let exceeds = last.threads > limits.processes
                 || report.peak_memory > limits.memory
                 || limits.cpu_time.is_some_and(|limit| report.cpu_time > limit);
-            if (enforces && exceeds) || report.wall_time > limits.longest_wall_time() {
+            if (enforces_limits && exceeds) || report.wall_time > limits.longest_wall_time() {
                 break;
             }
             send(socket, &Ok::<_, String>(&report), &[])?;
         }
+        // More children may have exited, so the next turn begins at once.
         let next = if reaped.len() == REAPED_AT_ONCE { Duration::ZERO } else { due };
         let pause = next.saturating_sub(elapsed());
         let mut sources = vec![PollFd::new(socket, PollFlags::IN), PollFd::new(&exits, PollFlags::IN)];
         sources.extend(allocations.map(|listener| PollFd::new(listener, PollFlags::IN)));
         rustix::io::retry_on_intr(|| poll(&mut sources, Timespec::try_from(pause).ok().as_ref()))?;
+        // The agent cancels a run by shutting the socket down.
         if !sources[0].revents().is_empty() {
             break;
         }
@@ -152,7 +157,7 @@ fn attend(
     report.outcome.get_or_insert(Outcome::Signalled(Signal::SIGKILL as i32));
     // This reaches only the namespace of this run, and fails if that has no other process.
     let _ = kill(Pid::from_raw(-1), Signal::SIGKILL);
-    while next_ended(WaitOptions::empty()).is_ok() {}
+    while reap_next(WaitOptions::empty()).is_ok() {}
     add_usage(&mut report, Duration::ZERO, 0)?;
     Ok(report)
 }

@@ -35,21 +35,21 @@ use rustix::process::{Pid, PidfdFlags, pidfd_open};
 use self::allocations::HugeAllocations;
 use self::filter::RunFilter;
 use self::protocol::{Report, Request, Setup};
-use super::StageError;
-use super::children::wait_for;
-use super::socket::{given_socket, receive_any, send};
+use crate::StageError;
+use crate::forking::children::wait_for;
+use crate::forking::socket::{Received, given_socket, receive, send};
 
 /// Serves the agent on standard input.
 pub(super) fn run() -> Result<(), StageError> {
-    prctl::set_name(c"shim-runner").map_err(StageError::of("cannot set the process name"))?;
-    let agent = given_socket().map_err(StageError::of("cannot use the socket to the agent"))?;
-    let setup = receive_any(&agent).map_err(StageError::of("cannot read the settings"))?;
-    let Some((setup, _)) = setup else { return Ok(()) };
+    prctl::set_name(c"shim-runner").map_err(StageError::context("cannot set the process name"))?;
+    let agent = given_socket().map_err(StageError::context("cannot use the socket to the agent"))?;
+    let received = receive(&agent).map_err(StageError::context("cannot read the settings"))?;
+    let Some(Received { message: setup, .. }) = received else { return Ok(()) };
     sandkeeper_agent_base::apparmor::use_container_profile();
     let runner = Runner::start(setup);
     let ready = runner.as_ref().map(drop).map_err(ToString::to_string);
-    send(&agent, &ready, &[]).map_err(StageError::of("cannot respond to the agent"))?;
-    runner?.serve(&agent).map_err(StageError::of("cannot start a run"))
+    send(&agent, &ready, &[]).map_err(StageError::context("cannot respond to the agent"))?;
+    runner?.serve(&agent).map_err(StageError::context("cannot start a run"))
 }
 
 struct Runner {
@@ -65,31 +65,32 @@ struct Runner {
 impl Runner {
     /// Enters the sandbox. It returns in a child of the calling process.
     fn start(setup: Setup) -> Result<Self, StageError> {
-        let sandbox = open_process(setup.sandbox.pid).map_err(StageError::of("the sandbox has exited"))?;
-        sandkeeper_supervisor::block_signals().map_err(StageError::of("cannot block signals"))?;
+        let sandbox =
+            open_process(setup.sandbox.pid).map_err(StageError::context("the sandbox has exited"))?;
+        sandkeeper_supervisor::block_signals().map_err(StageError::context("cannot block signals"))?;
         // The kernel must kill a run before the sandbox's supervisor. With the privilege, this also sets the minimum.
         let _ = fs::write("/proc/self/oom_score_adj", setup.oom_score.unwrap_or(1_000).to_string());
         enter(&setup)?;
-        if let Fork::Parent(pid) = fork().map_err(StageError::of("cannot start the runner"))? {
+        if let Fork::Parent(pid) = fork().map_err(StageError::context("cannot start the runner"))? {
             wait_for(pid);
             exit(0);
         }
         umask(Mode::from_bits_truncate(0o022));
-        root::prepare().map_err(StageError::of("cannot prepare the file system"))?;
-        let own = open_process(1).map_err(StageError::of("cannot open the runner's process"))?;
+        root::prepare().map_err(StageError::context("cannot prepare the file system"))?;
+        let own = open_process(1).map_err(StageError::context("cannot open the runner's process"))?;
         let filter = filter::install(&setup.seccomp).map_err(io::Error::other);
         Ok(Self {
             setup,
             sandbox,
             own,
-            filter: filter.map_err(StageError::of("cannot filter system calls"))?,
-            allocations: HugeAllocations::watch().map_err(StageError::of("cannot watch allocations"))?,
+            filter: filter.map_err(StageError::context("cannot filter system calls"))?,
+            allocations: HugeAllocations::watch().map_err(StageError::context("cannot watch allocations"))?,
         })
     }
 
     fn serve(&self, agent: &UnixStream) -> io::Result<()> {
         while self.wait(agent)? {
-            let Some((request, mut files)) = receive_any::<Request>(agent)? else { break };
+            let Some(Received { message: request, mut files }) = receive::<Request>(agent)? else { break };
             if files.len() <= request.groups {
                 return Err(io::ErrorKind::InvalidData.into());
             }
@@ -112,6 +113,7 @@ impl Runner {
                 exit(0)
             };
             drop(files);
+            // The kernel creates the next PID namespace only for a process whose children start in its own.
             setns(&self.own, CloneFlags::CLONE_NEWPID)?;
             if !self.wait(&open_process(pid)?)? {
                 break;
@@ -147,5 +149,5 @@ fn enter(setup: &Setup) -> Result<(), StageError> {
         prctl::set_dumpable(false)?;
         unshare(CloneFlags::CLONE_NEWPID)
     };
-    join().map_err(StageError::of("cannot enter the sandbox"))
+    join().map_err(StageError::context("cannot enter the sandbox"))
 }

@@ -7,11 +7,9 @@
 //! even after a volume has covered the agent's data directory.
 
 use std::env::set_current_dir;
-use std::ffi::OsString;
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};
 use std::os::fd::AsRawFd;
-use std::os::unix::ffi::OsStringExt;
 use std::os::unix::fs::{MetadataExt, chroot, symlink};
 use std::path::{Path, PathBuf};
 
@@ -21,8 +19,8 @@ use nix::sys::stat::{Mode, umask};
 use sandkeeper_agent_base::spec::is_reserved;
 use sandkeeper_supervisor::Tmpfs;
 
-use super::StageError;
-use super::files::{Bind, VolumeMounts};
+use crate::files::{Bind, VolumeMounts};
+use crate::{StageError, mountinfo};
 
 const NONE: Option<&str> = None;
 /// The directory in the staging tmpfs where the cover for an ancestor is assembled.
@@ -30,16 +28,16 @@ const COVER: &str = "cover";
 
 /// Binds the sandbox's volumes into the staging tmpfs, and hides the agent's volume directory. A failure is the host's
 /// fault.
-pub(super) fn stage(volumes: &VolumeMounts) -> Result<(), StageError> {
+pub(crate) fn stage(volumes: &VolumeMounts) -> Result<(), StageError> {
     if !volumes.binds.is_empty() {
-        stage_binds(volumes).map_err(StageError::of("cannot prepare the volume mounts"))?;
+        stage_binds(volumes).map_err(StageError::context("cannot prepare the volume mounts"))?;
     }
     hide(&volumes.hidden, &volumes.needed)
-        .map_err(StageError::of(format!("cannot hide {}", volumes.hidden.display())))
+        .map_err(StageError::context(format!("cannot hide {}", volumes.hidden.display())))
 }
 
 /// Covers a directory or file of the agent with an empty one. A failure is the host's fault.
-pub(super) fn hide_credentials(path: &Path) -> Result<(), StageError> {
+pub(crate) fn hide_credentials(path: &Path) -> Result<(), StageError> {
     let hidden = if path.is_dir() {
         mount_tmpfs(path, MsFlags::MS_RDONLY, "mode=700")
     } else if path.is_file() {
@@ -47,22 +45,22 @@ pub(super) fn hide_credentials(path: &Path) -> Result<(), StageError> {
     } else {
         Ok(())
     };
-    hidden.map_err(StageError::of(format!("cannot hide {}", path.display())))
+    hidden.map_err(StageError::context(format!("cannot hide {}", path.display())))
 }
 
 /// Gives the sandbox its own `/dev/shm`, because the host's could take all of its memory. The host's stays if it contains
 /// the working directory.
-pub(super) fn replace_shm(memory_bytes: u64, working_dir: &Path) -> Result<(), StageError> {
+pub(crate) fn replace_shm(memory_bytes: u64, working_dir: &Path) -> Result<(), StageError> {
     let shm = Path::new("/dev/shm");
     if !shm.is_dir() || working_dir.starts_with(shm) {
         return Ok(());
     }
     let options = format!("mode=1777,{}", Tmpfs::shm(memory_bytes).options().join(","));
-    mount_tmpfs(shm, MsFlags::empty(), &options).map_err(StageError::of("cannot mount /dev/shm"))
+    mount_tmpfs(shm, MsFlags::empty(), &options).map_err(StageError::context("cannot mount /dev/shm"))
 }
 
 /// Moves the staged volumes to their mount paths. A failure is the sandbox's fault. `memory_bytes`: its limit, or 0.
-pub(super) fn attach(volumes: &VolumeMounts, memory_bytes: u64) -> Result<(), StageError> {
+pub(crate) fn attach(volumes: &VolumeMounts, memory_bytes: u64) -> Result<(), StageError> {
     if volumes.binds.is_empty() {
         return Ok(());
     }
@@ -72,11 +70,12 @@ pub(super) fn attach(volumes: &VolumeMounts, memory_bytes: u64) -> Result<(), St
     let size = (memory_bytes > 0).then(|| Tmpfs::scratch(memory_bytes, volumes.binds.len()));
     for (index, Bind { target, .. }) in volumes.binds.iter().enumerate() {
         attach_one(&staged(index), target, &mut own_devices, size)
-            .map_err(StageError::of(format!("cannot mount a volume at {}", target.display())))?;
+            .map_err(StageError::context(format!("cannot mount a volume at {}", target.display())))?;
     }
     umask(previous);
-    umount2(".", MntFlags::MNT_DETACH).map_err(StageError::of("cannot unmount the staging directory"))?;
-    set_current_dir("/").map_err(StageError::of("cannot leave the staging directory"))
+    umount2(".", MntFlags::MNT_DETACH)
+        .map_err(StageError::context("cannot unmount the staging directory"))?;
+    set_current_dir("/").map_err(StageError::context("cannot leave the staging directory"))
 }
 
 fn staged(index: usize) -> PathBuf {
@@ -103,9 +102,9 @@ fn stage_binds(volumes: &VolumeMounts) -> io::Result<()> {
 /// Detaches this namespace's copies of the mounts in `dir`, which would keep their file systems alive, and covers it.
 /// The `needed` paths stay reachable.
 fn hide(dir: &Path, needed: &[PathBuf]) -> io::Result<()> {
-    let table = fs::read("/proc/self/mountinfo")?;
+    let mount_points = mountinfo::read()?.into_iter().map(|mount| mount.point);
     let is_needed = |mount: &Path| needed.iter().any(|path| path.starts_with(mount));
-    for path in mount_points(&table).filter(|path| path.starts_with(dir) && !is_needed(path)) {
+    for path in mount_points.filter(|path| path.starts_with(dir) && !is_needed(path)) {
         match umount2(&path, MntFlags::MNT_DETACH) {
             // It went with its parent, or the agent has just unmounted it.
             Ok(()) | Err(Errno::EINVAL | Errno::ENOENT) => {}
@@ -113,22 +112,6 @@ fn hide(dir: &Path, needed: &[PathBuf]) -> io::Result<()> {
         }
     }
     if needed.is_empty() { mount_tmpfs(dir, MsFlags::MS_RDONLY, "mode=700") } else { Ok(()) }
-}
-
-/// The mount points in a `mountinfo` table.
-pub(super) fn mount_points(table: &[u8]) -> impl Iterator<Item = PathBuf> {
-    let fields =
-        table.split(|byte| *byte == b'\n').filter_map(|line| line.split(|byte| *byte == b' ').nth(4));
-    fields.map(|field| {
-        // The kernel writes white space and backslashes as a backslash and three octal digits.
-        let mut parts = field.split(|byte| *byte == b'\\');
-        let mut path = parts.next().unwrap_or_default().to_vec();
-        for (digits, rest) in parts.filter_map(|part| part.split_at_checked(3)) {
-            path.push(digits.iter().fold(0, |byte, digit| (byte << 3) | (digit & 7)));
-            path.extend(rest);
-        }
-        OsString::from_vec(path).into()
-    })
 }
 
 fn attach_one(
@@ -210,16 +193,4 @@ fn mirror(entry: &fs::DirEntry, copy: &Path) -> io::Result<()> {
 fn mount_tmpfs(dir: &Path, flags: MsFlags, options: &str) -> io::Result<()> {
     let flags = flags | MsFlags::MS_NOSUID | MsFlags::MS_NODEV;
     Ok(mount(Some("tmpfs"), dir, Some("tmpfs"), flags, Some(options))?)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn mount_points_are_unescaped() {
-        let table =
-            b"1 0 8:1 / / rw - ext4 /dev/sda1 rw\n2 1 7:0 / /my\\040data/a\\134b rw - ext4 /dev/loop0 rw\n";
-        assert!(mount_points(table).eq(["/", "/my data/a\\b"].map(PathBuf::from)));
-    }
 }

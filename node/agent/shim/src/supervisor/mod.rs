@@ -22,8 +22,8 @@ use rustix::mount::{MountPropagationFlags, mount_change};
 use sandkeeper_supervisor::{Config, StartError};
 
 pub use self::environment::{decode, encode};
-use super::StageError;
-use super::socket::given_socket;
+use crate::StageError;
+use crate::forking::socket::given_socket;
 
 /// The stage that runs the workload, as process 1 of a container.
 pub const INIT: &str = "init";
@@ -50,16 +50,16 @@ const BACKLOG: i32 = 128;
 
 /// Runs a stage.
 pub(super) fn run(stage: &OsStr) -> Result<ExitCode, StageError> {
-    let mut config =
-        decode(std::env::vars_os()).map_err(StageError::of("cannot read the supervisor's configuration"))?;
+    let mut config = decode(std::env::vars_os())
+        .map_err(StageError::context("cannot read the supervisor's configuration"))?;
     match stage.to_str() {
         Some(INIT) => init(config),
         Some(NESTING_INIT) => {
-            super::nesting::groups::leave_root("/sys/fs/cgroup".as_ref())
-                .map_err(StageError::of("cannot set up the control groups"))?;
+            crate::container::nesting::groups::leave_root("/sys/fs/cgroup".as_ref())
+                .map_err(StageError::context("cannot set up the control groups"))?;
             // Container engines expect shared mounts, as systemd leaves them.
             mount_change("/", MountPropagationFlags::SHARED | MountPropagationFlags::REC)
-                .map_err(StageError::of("cannot share the mounts"))?;
+                .map_err(StageError::context("cannot share the mounts"))?;
             // Nested containers have the score 0, so a higher one would have every shell killed before them.
             config.task_oom_score_adj = config.workload_oom_score_adj;
             init(config)
@@ -67,9 +67,9 @@ pub(super) fn run(stage: &OsStr) -> Result<ExitCode, StageError> {
         Some(SIDE) => given_socket()
             .and_then(|socket| spawn_side(config, OwnedFd::from(socket).into(), None))
             .map(|()| ExitCode::SUCCESS)
-            .map_err(StageError::of("cannot start the supervisor")),
+            .map_err(StageError::context("cannot start the supervisor")),
         Some(DIAL) => {
-            relay::dial().map(|()| ExitCode::SUCCESS).map_err(StageError::of("cannot relay a port"))
+            relay::dial().map(|()| ExitCode::SUCCESS).map_err(StageError::context("cannot relay a port"))
         }
         Some(RELAY) => relay::run(config),
         _ => Err(StageError { what: "unknown stage".to_owned(), cause: io::ErrorKind::InvalidInput.into() }),
@@ -77,9 +77,11 @@ pub(super) fn run(stage: &OsStr) -> Result<ExitCode, StageError> {
 }
 
 fn init(config: Config) -> Result<ExitCode, StageError> {
-    let listener = listen().map_err(StageError::of(format!("cannot listen on {SOCKET}")))?;
+    let listener = listen().map_err(StageError::context(format!("cannot listen on {SOCKET}")))?;
     // If the agent is gone, the next one finds the container running or exited.
-    let report = |line: &str| drop(io::stderr().write_all(format!("{line}\n").as_bytes()));
+    let report = |line: &str| {
+        let _ = io::stderr().write_all(format!("{line}\n").as_bytes());
+    };
     Ok(match supervise(config, listener, || report(STARTED)) {
         Ok(code) => code.into(),
         Err(StartError { program_not_found, reason, .. }) => {

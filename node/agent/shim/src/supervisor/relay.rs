@@ -15,7 +15,8 @@ use sandkeeper_proto::v1;
 use sandkeeper_supervisor::{Config, frame};
 
 use super::{SOCKET, listen, spawn_side};
-use crate::{StageError, shown_limits};
+use crate::StageError;
+use crate::container::shown_limits;
 
 /// Held while a supervisor is started, so that concurrent relays start only one.
 const LOCK: &str = "/dev/.sandkeeper.lock";
@@ -23,7 +24,7 @@ const LOCK: &str = "/dev/.sandkeeper.lock";
 pub(super) fn run(config: Config) -> Result<ExitCode, StageError> {
     let socket = UnixStream::connect(SOCKET).or_else(|_| start_supervisor(config));
     let (stdin, mut stdout) =
-        standard_streams().map_err(StageError::of("cannot use the standard streams"))?;
+        standard_streams().map_err(StageError::context("cannot use the standard streams"))?;
     let relaying = socket.and_then(|socket| {
         let writer = socket.try_clone()?;
         std::thread::Builder::new().spawn(move || {
@@ -38,7 +39,7 @@ pub(super) fn run(config: Config) -> Result<ExitCode, StageError> {
         Ok(socket) => copy(socket, stdout),
         Err(error) => stdout.write_all(&failure(&error)),
     };
-    relayed.map(|()| ExitCode::SUCCESS).map_err(StageError::of("cannot relay the supervisor's output"))
+    relayed.map(|()| ExitCode::SUCCESS).map_err(StageError::context("cannot relay the supervisor's output"))
 }
 
 /// See [`super::DIAL`].

@@ -1,4 +1,8 @@
 //! The deadlines and signals that stop a sandbox, for every kind of guard.
+//!
+//! A *guard* here is any process that enforces them without the agent: a shim, or the guard of a containerd container.
+
+pub(crate) mod thawing;
 
 use std::fs::File;
 use std::io::{self, Write};
@@ -12,9 +16,10 @@ use nix::time::ClockId;
 use procfs::process::Process;
 use sandkeeper_agent_base::boottime::BootTime;
 use sandkeeper_agent_base::lease::{self, Acknowledged};
+use sandkeeper_vocabulary::nanos::{DAY, SECOND};
 
-use super::files::VERSION;
-use super::{ExitRecord, Instructions, Outcome, SandboxDir, ShimProcess, StageError};
+use crate::files::VERSION;
+use crate::{ExitRecord, Instructions, Outcome, SandboxDir, ShimProcess, StageError};
 
 /// The reason of a sandbox that was stopped by SIGINT to its guard, which `sandkeeper-shutdown.service` sends.
 pub const HOST_SHUT_DOWN: &str = "interrupted: the host was shut down";
@@ -25,7 +30,13 @@ pub(super) trait Workload {
     fn signal(&self, signal: Signal);
 
     /// How it ended, if it has. Called after every signal.
-    fn ended(&mut self) -> Result<Option<Outcome>, StageError>;
+    fn poll_exit(&mut self) -> Result<Option<Outcome>, StageError>;
+}
+
+/// How a workload has ended.
+pub(super) struct WorkloadExit {
+    pub(super) outcome: Outcome,
+    pub(super) out_of_memory: bool,
 }
 
 /// The signals that a guard handles. All others stay blocked.
@@ -63,7 +74,7 @@ impl<'a> Watch<'a> {
         lease_file: &'a Path,
         boot_id: &'a str,
     ) -> Result<Self, StageError> {
-        let instructions = there(dir.read_instructions(), "instructions.json")?;
+        let instructions = required(dir.read_instructions(), "instructions.json")?;
         Ok(Self::with_instructions(dir, lease_file, boot_id, instructions))
     }
 
@@ -85,7 +96,7 @@ impl<'a> Watch<'a> {
             lease_over: false,
             interrupted: false,
         };
-        watch.read_lease();
+        watch.refresh_lease();
         watch
     }
 
@@ -95,7 +106,7 @@ impl<'a> Watch<'a> {
     }
 
     /// Whether the workload was asked to end or was killed by this guard, which then explains a SIGKILL.
-    pub(super) fn has_ended_it(&self) -> bool {
+    pub(super) fn has_begun_stop(&self) -> bool {
         self.kill_at.is_some()
     }
 
@@ -113,14 +124,14 @@ impl<'a> Watch<'a> {
     }
 
     /// Watches the workload until it ends.
-    pub(super) fn attend(&mut self, workload: &mut impl Workload) -> Result<Outcome, StageError> {
+    pub(super) fn wait_for_exit(&mut self, workload: &mut impl Workload) -> Result<Outcome, StageError> {
         let event = SigEvent::new(SigevNotify::SigevSignal { signal: Signal::SIGALRM, si_value: 0 });
-        let mut timer =
-            Timer::new(ClockId::CLOCK_BOOTTIME, event).map_err(StageError::of("cannot create a timer"))?;
+        let mut timer = Timer::new(ClockId::CLOCK_BOOTTIME, event)
+            .map_err(StageError::context("cannot create a timer"))?;
         self.arm(&mut timer)?;
         loop {
             // Check before the first wait too, because it may already have exited.
-            if let Some(ended) = workload.ended()? {
+            if let Some(ended) = workload.poll_exit()? {
                 return Ok(ended);
             }
             self.handle(wait_for_signal()?, &mut |signal| workload.signal(signal));
@@ -132,12 +143,12 @@ impl<'a> Watch<'a> {
     pub fn handle(&mut self, signal: Signal, send: &mut dyn FnMut(Signal)) {
         match signal {
             Signal::SIGTERM | Signal::SIGINT => {
-                self.interrupted |= signal == Signal::SIGINT && !self.has_ended_it();
-                self.read_instructions();
-                self.end(send);
+                self.interrupted |= signal == Signal::SIGINT && !self.has_begun_stop();
+                self.refresh_instructions();
+                self.stop(send);
             }
-            Signal::SIGHUP => self.read_instructions(),
-            Signal::SIGALRM => self.look_at_the_time(send),
+            Signal::SIGHUP => self.refresh_instructions(),
+            Signal::SIGALRM => self.enforce_deadlines(send),
             _ => {}
         }
     }
@@ -149,16 +160,16 @@ impl<'a> Watch<'a> {
         [self.kill_at, expires_at, lease_until].into_iter().flatten().min()
     }
 
-    fn look_at_the_time(&mut self, send: &mut dyn FnMut(Signal)) {
+    fn enforce_deadlines(&mut self, send: &mut dyn FnMut(Signal)) {
         let now = BootTime::now();
         if self.kill_at.is_some_and(|at| at <= now) {
             self.kill(send);
         }
         if self.instructions.expires_at.is_some_and(|at| at <= now) {
-            self.end(send);
+            self.stop(send);
         }
         if self.lease_until.is_some_and(|at| at <= now) {
-            self.read_lease();
+            self.refresh_lease();
             // No grace period: another agent may start the next generation a moment later.
             if self.lease_until.is_some_and(|at| at <= now) {
                 self.lease_over = true;
@@ -170,19 +181,19 @@ impl<'a> Watch<'a> {
     fn arm(&self, timer: &mut Timer) -> Result<(), StageError> {
         let Some(at) = self.next_alarm() else { return Ok(()) };
         // Zero would disarm the timer, and a past time fires at once. A century stands for never.
-        let at = at.0.clamp(1, 100 * 365 * 86_400 * 1_000_000_000);
-        let at = TimeSpec::new((at / 1_000_000_000) as i64, (at % 1_000_000_000) as i64);
+        let nanos = at.0.clamp(1, 100 * 365 * DAY.cast_unsigned()).cast_signed();
+        let at = TimeSpec::new(nanos / SECOND, nanos % SECOND);
         timer
             .set(Expiration::OneShot(at), TimerSetTimeFlags::TFD_TIMER_ABSTIME)
-            .map_err(StageError::of("cannot set the timer"))
+            .map_err(StageError::context("cannot set the timer"))
     }
 
-    fn read_instructions(&mut self) {
+    fn refresh_instructions(&mut self) {
         // The agent replaces the file atomically, so an unreadable one is not its own. Keep the last instructions.
         match self.dir.read_instructions() {
             Ok(Some(instructions)) => {
                 self.instructions = instructions;
-                self.read_lease();
+                self.refresh_lease();
             }
             Ok(None) => {}
             Err(error) => {
@@ -195,7 +206,7 @@ impl<'a> Watch<'a> {
     }
 
     /// Computes the lease's expiry from the agent's current record.
-    fn read_lease(&mut self) {
+    fn refresh_lease(&mut self) {
         let Some(terms) = self.instructions.lease else {
             self.lease_until = None;
             return;
@@ -209,7 +220,7 @@ impl<'a> Watch<'a> {
     }
 
     /// Asks the sandbox to stop. A later call can only shorten the grace period.
-    fn end(&mut self, send: &mut dyn FnMut(Signal)) {
+    fn stop(&mut self, send: &mut dyn FnMut(Signal)) {
         let now = BootTime::now();
         self.expired |= self.instructions.expires_at.is_some_and(|at| at <= now);
         let kill_at = now.after(self.instructions.grace);
@@ -231,20 +242,20 @@ impl<'a> Watch<'a> {
 
 /// Waits for the next signal that a guard handles. All of them must be blocked.
 pub(super) fn wait_for_signal() -> Result<Signal, StageError> {
-    signals().wait().map_err(StageError::of("cannot wait for signals"))
+    signals().wait().map_err(StageError::context("cannot wait for signals"))
 }
 
 /// Unwraps a required record of a sandbox's directory.
-pub(super) fn there<T>(read: io::Result<Option<T>>, name: &str) -> Result<T, StageError> {
+pub(super) fn required<T>(read: io::Result<Option<T>>, name: &str) -> Result<T, StageError> {
     read.and_then(|record| record.ok_or_else(|| io::ErrorKind::NotFound.into()))
-        .map_err(StageError::of(format!("cannot read {name}")))
+        .map_err(StageError::context(format!("cannot read {name}")))
 }
 
 /// The record by which the agent identifies this process.
 pub(super) fn this_process() -> Result<ShimProcess, StageError> {
     let stat = Process::myself()
         .and_then(|process| process.stat())
-        .map_err(|error| StageError::of("cannot read /proc/self/stat")(io::Error::other(error)))?;
+        .map_err(|error| StageError::context("cannot read /proc/self/stat")(io::Error::other(error)))?;
     Ok(ShimProcess { version: VERSION, pid: stat.pid, start_ticks: stat.starttime, thaws: true })
 }
 

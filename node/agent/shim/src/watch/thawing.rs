@@ -7,18 +7,18 @@ use containerd_api::Client;
 use containerd_api::services::tasks::v1::ResumeTaskRequest;
 use nix::sys::signal::Signal;
 
-use super::StageError;
-use super::files::{GuardSpec, Outcome, SandboxDir, ShimSpec};
-use super::freezer::{self, Freezer};
-use super::watch::{Workload, this_process};
+use super::{Workload, this_process};
+use crate::StageError;
+use crate::files::{GuardSpec, Outcome, SandboxDir, ShimSpec};
+use crate::freezer::{self, Freezer};
 
 /// How long containerd has to resume a container before the guard writes to the freezer itself.
 const RESUME_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A workload that is thawed after every signal. The signal comes first, so a killed process never runs again.
-pub(super) struct Thawing<'a, W> {
-    pub(super) workload: &'a mut W,
-    pub(super) thaw: &'a dyn Fn(Signal),
+pub(crate) struct Thawing<'a, W> {
+    pub(crate) workload: &'a mut W,
+    pub(crate) thaw: &'a dyn Fn(Signal),
 }
 
 impl<W: Workload> Workload for Thawing<'_, W> {
@@ -27,13 +27,13 @@ impl<W: Workload> Workload for Thawing<'_, W> {
         (self.thaw)(signal);
     }
 
-    fn ended(&mut self) -> Result<Option<Outcome>, StageError> {
-        self.workload.ended()
+    fn poll_exit(&mut self) -> Result<Option<Outcome>, StageError> {
+        self.workload.poll_exit()
     }
 }
 
 /// Thaws a process sandbox that has been sent `signal`.
-pub(super) fn processes(dir: &SandboxDir, spec: &ShimSpec, signal: Signal) {
+pub(crate) fn processes(dir: &SandboxDir, spec: &ShimSpec, signal: Signal) {
     if signal == Signal::SIGKILL {
         // A stopped process dies of SIGKILL, so it must not be continued.
         log_failure(Freezer::among(&spec.groups).map_or(Ok(()), |freezer| freezer.kill_and_thaw()));
@@ -43,7 +43,7 @@ pub(super) fn processes(dir: &SandboxDir, spec: &ShimSpec, signal: Signal) {
 }
 
 /// Thaws a container whose first process has been sent `signal`.
-pub(super) fn container(dir: &SandboxDir, spec: &GuardSpec, pid: i32, signal: Signal) {
+pub(crate) fn container(dir: &SandboxDir, spec: &GuardSpec, pid: i32, signal: Signal) {
     if signal == Signal::SIGKILL {
         let freezer = Freezer::of_container(pid, &spec.container_id);
         log_failure(freezer.map_or(Ok(()), |freezer| freezer.kill_and_thaw()));

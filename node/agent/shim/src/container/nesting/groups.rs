@@ -13,7 +13,7 @@ use std::os::unix::fs::chown;
 use std::path::Path;
 
 use crate::cgroup::Group;
-use crate::cgroup_tree::absent_is_good;
+use crate::cgroup::tree::ignore_missing;
 use crate::container_spec::Nesting;
 
 /// The files that the owner of a group may write, in either version.
@@ -59,12 +59,12 @@ pub(crate) fn restrict_devices(groups: &[Group]) -> bool {
 }
 
 fn leaf_of(group: &Group) -> Group {
-    Group { path: group.path.join(LEAF), settings: Vec::new() }
+    Group::without_limits(group.path.join(LEAF))
 }
 
 fn give(group: &Group, owner: u32) -> io::Result<()> {
     group.make()?;
-    let give = |name: &str| absent_is_good(chown(group.path.join(name), Some(owner), Some(owner)));
+    let give = |name: &str| ignore_missing(chown(group.path.join(name), Some(owner), Some(owner)));
     DELEGATED.into_iter().chain(["."]).try_for_each(give)
 }
 
@@ -96,7 +96,7 @@ pub(crate) fn join_running(group: &Group) -> io::Result<()> {
 
 /// Moves a container's processes out of its root group, which in version 2 cannot have both processes and controllers.
 pub(crate) fn leave_root(path: &Path) -> io::Result<()> {
-    let root = Group { path: path.to_owned(), settings: Vec::new() };
+    let root = Group::without_limits(path.to_owned());
     if !root.path.join(SUBTREE).exists() {
         return Ok(());
     }

@@ -4,6 +4,6 @@
 //! kept out of its reach: the limits are on a parent control group, the packet filter is at the far end of its link, and
 //! the flags of its mounts are locked.
 
-pub(super) mod groups;
-pub(super) mod mounts;
+pub(crate) mod groups;
+pub(crate) mod mounts;
 pub mod namespaces;

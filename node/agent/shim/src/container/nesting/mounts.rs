@@ -14,8 +14,8 @@ use rustix::fs::{CWD, FileType, Mode, makedev, mknodat};
 use rustix::mount::{MountAttrFlags, MoveMountFlags, OpenTreeFlags, move_mount, open_tree};
 use sandkeeper_ioctls::namespaces::{owner, set_mount_attributes};
 
-use crate::children::wait_for;
 use crate::container_spec::{Nesting, Source};
+use crate::forking::children::wait_for;
 
 /// Prepares everything, and returns the container's user namespace. The process must be in the container's network.
 pub(crate) fn prepare(nesting: &Nesting, is_rootless: bool) -> io::Result<OwnedFd> {

@@ -7,7 +7,7 @@ use nix::unistd::Pid;
 use serde::Deserialize;
 
 /// Where a relay finds the [`list`] of its container's CPUs.
-pub(super) const OF_RELAYS: &str = "/dev/.sandkeeper.cpus";
+pub(super) const RELAY_CPUS_FILE: &str = "/dev/.sandkeeper.cpus";
 
 /// Formats a list such as `1,4,5`.
 pub(super) fn list(cpus: &[usize]) -> String {
@@ -35,7 +35,7 @@ pub(crate) fn pin_first_process(list: &str) -> io::Result<()> {
 /// Pins the calling relay, if its container shows a CPU limit.
 pub(crate) fn pin_relay() {
     // Commands must still run if those CPUs have gone offline.
-    let _ = fs::read_to_string(OF_RELAYS).and_then(|list| pin(0, &list));
+    let _ = fs::read_to_string(RELAY_CPUS_FILE).and_then(|list| pin(0, &list));
 }
 
 /// The host's `/proc/cpuinfo` without the paragraphs of other CPUs.

@@ -8,11 +8,11 @@ use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 use std::time::Duration;
 
-use crate::{ShimProcess, ShimSpec, members_given};
+use crate::{ShimProcess, ShimSpec, find_members};
 
 /// How often the use is read from a control group.
 const INTERVAL: Duration = Duration::from_secs(1);
-/// The same without control groups, which takes a scan of the host's processes.
+/// How often the use is read without control groups, which takes a scan of the host's processes.
 const SCAN_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The generated file.
@@ -39,9 +39,9 @@ impl Meminfo {
             let mut interval = INTERVAL;
             loop {
                 std::thread::sleep(interval);
-                let counted = self.spec.groups.iter().find_map(|group| Usage::of_group(&group.path));
+                let counted = self.spec.groups.iter().find_map(|group| Usage::from_group(&group.path));
                 interval = if counted.is_some() { INTERVAL } else { SCAN_INTERVAL };
-                let Some(usage) = counted.or_else(|| Usage::of_processes(&self.spec)) else { continue };
+                let Some(usage) = counted.or_else(|| Usage::from_processes(&self.spec)) else { continue };
                 let text = render(&self.host, self.limit, &usage);
                 // A bind mount would not follow a rename.
                 if text != written && self.file.write_all_at(text.as_bytes(), 0).is_ok() {
@@ -62,18 +62,18 @@ struct Usage {
 }
 
 impl Usage {
-    fn of_group(group: &Path) -> Option<Self> {
+    fn from_group(group: &Path) -> Option<Self> {
         let read = |name: &str| fs::read_to_string(group.join(name)).ok();
         let charged = read("memory.current").or_else(|| read("memory.usage_in_bytes"))?;
         Some(Self { charged: charged.trim().parse().ok()?, stat: read("memory.stat")? })
     }
 
     /// Sums up the private memory of the shim's descendants.
-    fn of_processes(spec: &ShimSpec) -> Option<Self> {
-        let shim = ShimProcess::of(std::process::id() as i32);
-        let members = members_given(spec, shim, Some(&HashSet::new())).ok()?;
+    fn from_processes(spec: &ShimSpec) -> Option<Self> {
+        let shim = ShimProcess::find(std::process::id() as i32);
+        let members = find_members(spec, shim, Some(&HashSet::new())).ok()?;
         let private = |pid: i32| field(&fs::read_to_string(format!("/proc/{pid}/status")).ok()?, "RssAnon:");
-        let kib: u64 = members.iter().filter_map(|(stat, _)| private(stat.pid)).sum();
+        let kib: u64 = members.iter().filter_map(|member| private(member.stat.pid)).sum();
         Some(Self { charged: kib << 10, stat: String::new() })
     }
 }
@@ -147,7 +147,7 @@ mod tests {
             let group = tempfile::tempdir().unwrap();
             fs::write(group.path().join(counter), "40960\n").unwrap();
             fs::write(group.path().join("memory.stat"), stat).unwrap();
-            assert_eq!(render(HOST, 100 << 10, &Usage::of_group(group.path()).unwrap()), expected);
+            assert_eq!(render(HOST, 100 << 10, &Usage::from_group(group.path()).unwrap()), expected);
         }
     }
 

@@ -6,7 +6,7 @@
 //! Recent OCI runtimes reset the CPU affinity that they inherit. A hook therefore pins the first process before it runs,
 //! and a relay pins itself. gVisor needs none of this: it reports the affinity and the `/proc/meminfo` that it starts with.
 
-pub(super) mod cpus;
+pub(crate) mod cpus;
 mod meminfo;
 
 use std::fs::{self, File, Permissions};
@@ -17,8 +17,8 @@ use nix::mount::{MsFlags, mount};
 use serde_json::{Value, json};
 
 use self::meminfo::Meminfo;
-use super::container_spec::{ContainerSpec, Flavor};
-use super::{PIN, SandboxDir, ShimSpec};
+use crate::container_spec::{ContainerSpec, Flavor};
+use crate::{PIN, SandboxDir, ShimSpec};
 
 /// The generated files in the sandbox's directory.
 const MEMINFO: &str = "meminfo";
@@ -39,7 +39,7 @@ pub fn add_to(config: &mut Value, dir: &SandboxDir, container: &ContainerSpec) {
         files.extend([
             (CPUINFO, "/proc/cpuinfo"),
             (ONLINE, "/sys/devices/system/cpu/online"),
-            (ONLINE, cpus::OF_RELAYS),
+            (ONLINE, cpus::RELAY_CPUS_FILE),
         ]);
         let hook = json!({ "path": path(PIN), "args": ["sandkeeper", PIN, cpus::list(&shown.cpus)] });
         push(&mut config["hooks"]["createRuntime"], hook);
@@ -60,7 +60,7 @@ fn push(list: &mut Value, item: Value) {
 }
 
 /// Creates the files that [`add_to`] refers to. Returns the one that must be kept current.
-pub(super) fn generate(
+pub(crate) fn generate(
     dir: &SandboxDir,
     spec: &ShimSpec,
     container: &ContainerSpec,
@@ -85,7 +85,7 @@ pub(super) fn generate(
 }
 
 /// Shows the limits to the calling process, if it is about to become gVisor. It must have its own mount namespace.
-pub(super) fn prepare_gvisor(dir: &SandboxDir, container: &ContainerSpec) -> io::Result<()> {
+pub(crate) fn prepare_gvisor(dir: &SandboxDir, container: &ContainerSpec) -> io::Result<()> {
     let Some(shown) = container.shown.as_ref().filter(|_| container.program.flavor == Flavor::Runsc) else {
         return Ok(());
     };
