@@ -5,6 +5,7 @@
 //! Each run of an agent starts its own on first use. Those of earlier runs finish their work and exit, so a restart and an
 //! upgrade take the same path (`docs/develop/decisions/069-tasks-that-resume.md`). A shim listens on
 //! `DATA/shims/STAGE-PID-TICKS.sock`, and may have a directory of the same stem. It logs to `DATA/shims/STAGE.err`.
+//! The *stage* is its first argument, which names its kind: [`TASKS`], [`JOBS`] or [`EGRESS`].
 
 #![allow(
     missing_docs,
@@ -33,6 +34,7 @@ use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep};
 
 pub use self::server::{accept, listener, main, report, serve};
+pub use self::{format_name as name_of, parse_name as named};
 
 /// The first argument of each kind of shim.
 pub const TASKS: &str = "shim-tasks";
@@ -53,17 +55,38 @@ pub struct SharedShim {
     data_dir: PathBuf,
     /// Its descriptor gives the sockets paths that are short enough.
     dir: File,
-    /// The shim of this run, and the pipe whose end tells it that the agent is gone.
-    own: Mutex<Option<(ShimProcess, PipeWriter)>>,
+    /// The shim of this run of the agent.
+    own: Mutex<Option<Spawned>>,
 }
 
-/// The name of a shim.
-pub fn name_of(process: ShimProcess) -> String {
+/// What [`SharedShim::discover`] has found.
+pub struct Discovered {
+    pub shim: SharedShim,
+    /// The shims of earlier runs that still run, oldest first.
+    pub running: Vec<ShimProcess>,
+}
+
+/// A shim that this run of the agent has started.
+#[derive(Debug)]
+pub struct Spawned {
+    pub process: ShimProcess,
+    /// Closing it tells the shim that the agent is gone.
+    pub lifeline: PipeWriter,
+}
+
+/// A connection to a shim.
+pub struct Connection {
+    pub process: ShimProcess,
+    pub socket: UnixStream,
+}
+
+/// The name of a shim in paths and messages: `PID-TICKS`, where the ticks are its start time.
+pub fn format_name(process: ShimProcess) -> String {
     format!("{}-{}", process.pid, process.start_ticks)
 }
 
-/// The shim of that name.
-pub fn named(name: &str) -> Option<ShimProcess> {
+/// The inverse of [`format_name`].
+pub fn parse_name(name: &str) -> Option<ShimProcess> {
     let (pid, ticks) = name.split_once('-')?;
     Some(ShimProcess {
         version: VERSION,
@@ -85,17 +108,36 @@ pub fn log_path(data_dir: &Path, stage: &str) -> PathBuf {
 
 /// The directory that the calling shim may create. Blocks.
 pub fn own_directory(data_dir: &Path, stage: &str) -> io::Result<PathBuf> {
-    let own = ShimProcess::of(std::process::id().cast_signed()).ok_or(ErrorKind::NotFound)?;
-    Ok(data_dir.join(DIRECTORY).join(format!("{stage}-{}", name_of(own))))
+    let own = ShimProcess::find(std::process::id().cast_signed()).ok_or(ErrorKind::NotFound)?;
+    Ok(data_dir.join(DIRECTORY).join(format!("{stage}-{}", format_name(own))))
 }
 
 impl SharedShim {
-    /// Also returns the running shims of earlier runs, oldest first, and removes the files of the others.
+    /// The earlier form of [`Self::discover`].
     pub async fn open(
         stage: &'static str,
         program: &Path,
         data_dir: &Path,
     ) -> Result<(Self, Vec<ShimProcess>), files::FileFault> {
+        Self::discover(stage, program, data_dir).await.map(|found| (found.shim, found.running))
+    }
+
+    /// The earlier form of [`Self::connect_or_spawn`].
+    pub async fn connect(&self) -> io::Result<(ShimProcess, UnixStream)> {
+        self.connect_or_spawn().await.map(|connection| (connection.process, connection.socket))
+    }
+
+    /// The earlier form of [`Self::spawn`].
+    pub async fn start(&self) -> io::Result<(ShimProcess, PipeWriter)> {
+        self.spawn().await.map(|spawned| (spawned.process, spawned.lifeline))
+    }
+
+    /// Finds the shims of earlier runs, and removes the files of those that have exited.
+    pub async fn discover(
+        stage: &'static str,
+        program: &Path,
+        data_dir: &Path,
+    ) -> Result<Discovered, files::FileFault> {
         let path = data_dir.join(DIRECTORY);
         let opened = blocking(move || {
             files::create_private_directory(&path)?;
@@ -116,9 +158,10 @@ impl SharedShim {
             own: Mutex::default(),
         };
         let process_of =
-            |path: &Path| named(path.file_stem()?.to_str()?.strip_prefix(stage)?.strip_prefix('-')?);
+            |path: &Path| parse_name(path.file_stem()?.to_str()?.strip_prefix(stage)?.strip_prefix('-')?);
         let mut running = Vec::new();
         for path in paths {
+            // A shim may have both a socket and a directory. Logs, and the files of other kinds, have no such name.
             let Some(process) = process_of(&path) else { continue };
             if shim.connect_to(process).await.is_err_and(|error| is_gone(&error)) {
                 blocking(move || files::remove(&path)).await?;
@@ -127,27 +170,29 @@ impl SharedShim {
             }
         }
         running.sort_by_key(|process| process.start_ticks);
-        Ok((shim, running))
+        Ok(Discovered { shim, running })
     }
 
     /// Connects to the shim of this run, and starts one if there is none.
-    pub async fn connect(&self) -> io::Result<(ShimProcess, UnixStream)> {
+    pub async fn connect_or_spawn(&self) -> io::Result<Connection> {
         let mut own = self.own.lock().await;
-        if let Some((process, _)) = *own {
+        if let Some(Spawned { process, .. }) = *own {
             match self.connect_to(process).await {
                 Err(error) if is_gone(&error) => {
                     let log = log_path(&self.data_dir, self.stage);
                     tracing::warn!(self.stage, log = %log.display(), "a shim has exited; starting another")
                 }
-                connected => return Ok((process, connected?)),
+                connected => return Ok(Connection { process, socket: connected? }),
             }
         }
-        let process = own.insert(self.start().await?).0;
-        Ok((process, self.connect_to(process).await?))
+        let spawned = self.spawn().await?;
+        let process = spawned.process;
+        *own = Some(spawned);
+        Ok(Connection { process, socket: self.connect_to(process).await? })
     }
 
     pub async fn connect_to(&self, process: ShimProcess) -> io::Result<UnixStream> {
-        let path = format!("{}-{}.sock", self.prefix(), name_of(process));
+        let path = format!("{}-{}.sock", self.prefix(), format_name(process));
         let deadline = Instant::now() + CONNECT_TIMEOUT;
         loop {
             match UnixStream::connect(&path).await {
@@ -159,14 +204,15 @@ impl SharedShim {
         }
     }
 
-    /// Starts a shim. Its standard input is the returned pipe, and its standard output is its listener.
-    pub async fn start(&self) -> io::Result<(ShimProcess, PipeWriter)> {
+    /// Starts a shim. Its standard input is its lifeline, and its standard output is its listener.
+    pub async fn spawn(&self) -> io::Result<Spawned> {
         let mut command = Command::new(&self.program);
         let prefix = self.prefix();
         command.arg0("sandkeeper").arg(self.stage).arg(&self.data_dir).env_clear();
         blocking(move || {
             let given = |name| Some((name, std::env::var_os(name)?));
             let (reader, lifeline) = io::pipe()?;
+            // The socket exists before the shim does, so it gets its name only once the process id is known.
             let unnamed = format!("{prefix}.new");
             // If this fails for a file that exists, so does the next call.
             let _ = fs::remove_file(&unnamed);
@@ -182,10 +228,10 @@ impl SharedShim {
             let process = command
                 .spawn()?
                 .id()
-                .and_then(|pid| ShimProcess::of(pid.cast_signed()))
+                .and_then(|pid| ShimProcess::find(pid.cast_signed()))
                 .ok_or(ErrorKind::BrokenPipe)?;
-            fs::rename(unnamed, format!("{prefix}-{}.sock", name_of(process)))?;
-            Ok((process, lifeline))
+            fs::rename(unnamed, format!("{prefix}-{}.sock", format_name(process)))?;
+            Ok(Spawned { process, lifeline })
         })
         .await
     }

@@ -72,6 +72,7 @@ impl Log {
     /// Waits briefly until the queued lines are written.
     pub(super) fn finish(self) {
         let (written, done) = sync_channel(0);
+        // If the queue is full, this drops `written`, and nothing is waited for.
         drop(self.queue.try_send(Message::Flush(written)));
         let _ = done.recv_timeout(FLUSH_TIMEOUT);
     }
@@ -119,7 +120,9 @@ fn rotate(file: &File) -> io::Result<()> {
     }
     let path = fs::read_link(format!("/proc/self/fd/{}", file.as_raw_fd()))?;
     let copied = fs::copy(&path, logs::older(&path));
-    file.set_len(0).and(copied.map(drop))
+    // The copy may fail on a full disk. The file is emptied all the same, or it would grow without a bound.
+    file.set_len(0)?;
+    copied.map(drop)
 }
 
 #[cfg(test)]

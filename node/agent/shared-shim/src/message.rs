@@ -35,12 +35,26 @@ pub async fn send(
     write(socket, &bytes, files).await
 }
 
+/// The parts of a message.
+pub struct Received<H, B> {
+    pub header: H,
+    pub body: B,
+    pub files: Vec<OwnedFd>,
+}
+
 /// Reads exactly one message.
+pub async fn read<H: DeserializeOwned, B: Message + Default>(
+    socket: &mut UnixStream,
+) -> io::Result<Received<H, B>> {
+    let Received { header, body, files } = read_encoded(socket).await?;
+    Ok(Received { header: serde_json::from_slice(&header)?, body: B::decode(body)?, files })
+}
+
+/// The earlier form of [`read`].
 pub async fn receive<H: DeserializeOwned, B: Message + Default>(
     socket: &mut UnixStream,
 ) -> io::Result<(H, B, Vec<OwnedFd>)> {
-    let (header, body, files) = read(socket).await?;
-    Ok((serde_json::from_slice(&header)?, B::decode(body)?, files))
+    read(socket).await.map(|Received { header, body, files }| (header, body, files))
 }
 
 async fn write(socket: &mut UnixStream, bytes: &[u8], files: Vec<OwnedFd>) -> io::Result<()> {
@@ -53,11 +67,12 @@ async fn write(socket: &mut UnixStream, bytes: &[u8], files: Vec<OwnedFd>) -> io
         }
         Ok(sendmsg(&*socket, &[IoSlice::new(bytes)], &mut attached, SendFlags::NOSIGNAL)?)
     };
+    // The files travel with the first bytes. The socket may take only a part of the message.
     let sent = socket.async_io(Interest::WRITABLE, first).await?;
     socket.write_all(&bytes[sent..]).await
 }
 
-async fn read(socket: &mut UnixStream) -> io::Result<(Bytes, Bytes, Vec<OwnedFd>)> {
+async fn read_encoded(socket: &mut UnixStream) -> io::Result<Received<Bytes, Bytes>> {
     let mut lengths = [0; 8];
     let mut files = Vec::new();
     let first = || {
@@ -83,5 +98,6 @@ async fn read(socket: &mut UnixStream) -> io::Result<(Bytes, Bytes, Vec<OwnedFd>
     let mut bytes = vec![0; header + body];
     socket.read_exact(&mut bytes).await?;
     let mut bytes = Bytes::from(bytes);
-    Ok((bytes.split_to(header), bytes, files))
+    let header = bytes.split_to(header);
+    Ok(Received { header, body: bytes, files })
 }

@@ -75,7 +75,9 @@ pub async fn serve(handle: impl Fn(UnixStream) -> BoxFuture<'static, io::Result<
     let mut lifeline = pipe::Receiver::from_owned_fd(io::stdin().as_fd().try_clone_to_owned()?)?;
     loop {
         tokio::select! {
-            socket = accept(&listener) => drop(tasks.spawn(handle(socket).inspect_err(report))),
+            socket = accept(&listener) => {
+                tasks.spawn(handle(socket).inspect_err(report));
+            }
             _ = lifeline.read_u8(), if !tasks.is_closed() => {
                 tasks.close();
             }
