@@ -25,7 +25,7 @@ const DIRECTORY: &str = ".sandkeeper-autostart";
 const MARKERS: [&str; 2] = [":autostart", ":autostart-envs"];
 pub(crate) const MAX_RECORDS: usize = 32;
 const MAX_RECORD_BYTES: usize = 64 * 1024;
-/// How many entries of the directory are looked at.
+/// How many entries of the directory are read.
 const MAX_ENTRIES: usize = 1024;
 
 /// The records of one sandbox. The default is that of a sandbox which cannot have any.
@@ -115,6 +115,7 @@ impl Records {
             refused(TunnelFailureKind::CanNotStart, format!("cannot write to {}: {error}", path.display()))
         };
         let mut record = stored(&name, &task);
+        // The other variables may come from a claim, and be secrets.
         let is_own = |variable: &String| variable == "TERM" || task.stored_envs.contains(variable);
         record.command.get_or_insert_default().envs.retain(|variable, _| is_own(variable));
         let content = record.encode_to_vec();
@@ -132,11 +133,15 @@ impl Records {
         }
         let previous = read(&directory, &name);
         self.write(&directory, &name, &content).map_err(failed)?;
+        // The marker is not a part of the command.
         let words = words(&task).to_vec();
         task.command.get_or_insert_default().command = words;
-        start(task).inspect_err(|_| match previous {
-            Some(previous) => drop(self.write(&directory, &name, &previous)),
-            None => drop(self.remove(&name)),
+        start(task).inspect_err(|_| {
+            // The caller gets the error of the start, whether or not the old record comes back.
+            let _ = match previous {
+                Some(previous) => self.write(&directory, &name, &previous),
+                None => self.remove(&name).map(drop),
+            };
         })
     }
 

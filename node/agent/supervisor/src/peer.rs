@@ -95,7 +95,8 @@ impl Peer {
     }
 
     fn push(&mut self, message: &v1::TunnelUp) {
-        self.queue.drain(..std::mem::take(&mut self.sent));
+        self.queue.drain(..self.sent);
+        self.sent = 0;
         frame::encode(message, &mut self.queue);
     }
 

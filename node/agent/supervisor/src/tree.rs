@@ -15,7 +15,7 @@ use crate::config::Config;
 pub(crate) const MARKER: &str = "SANDKEEPER_PROCESS_ID";
 /// The highest signal number of Linux.
 const MAX_SIGNAL: i32 = 64;
-/// How often a kill looks for new descendants. Its caller repeats it until none is left.
+/// How often a kill scans for new descendants. Its caller repeats it until none is left.
 const MAX_STOP_ROUNDS: usize = 8;
 
 /// Whether commands need [`MARKER`]. gVisor gives all orphans to process 1, and so does the restore of a saved container.
@@ -121,7 +121,7 @@ impl Tree {
         let mut children = BTreeMap::<i32, Vec<i32>>::new();
         let mut found = Vec::new();
         let marker = self.marker.map(|id| format!("{MARKER}={id}"));
-        for (pid, parent, session) in processes() {
+        for Process { pid, parent, session } in processes() {
             children.entry(parent).or_default().push(pid);
             let is_marked = || parent == 1 && marker.as_ref().is_some_and(|marker| has_variable(pid, marker));
             let is_in_session = Some(pid) != self.monitor
@@ -156,8 +156,13 @@ fn read_as_owner(path: &str) -> std::io::Result<Vec<u8>> {
     content
 }
 
-/// The id, parent and session of every process.
-fn processes() -> impl Iterator<Item = (i32, i32, i32)> {
+struct Process {
+    pid: i32,
+    parent: i32,
+    session: i32,
+}
+
+fn processes() -> impl Iterator<Item = Process> {
     // The /proc of another PID namespace would name the wrong processes.
     let own = std::process::id().to_string();
     let is_ours = fs::read_link("/proc/self").is_ok_and(|link| link == Path::new(&own));
@@ -165,7 +170,7 @@ fn processes() -> impl Iterator<Item = (i32, i32, i32)> {
     entries.filter_map(|entry| {
         let pid = entry.file_name().to_str()?.parse().ok()?;
         let (parent, session) = parse_stat(&fs::read(entry.path().join("stat")).ok()?)?;
-        Some((pid, parent, session))
+        Some(Process { pid, parent, session })
     })
 }
 

@@ -123,19 +123,20 @@ impl Accounts {
         let entry = find_entry(&self.passwd, user);
         // An image without these files still has root.
         let id = |text: &str| if text == "root" { Some(0) } else { id(text) };
-        let uid = id(entry.map_or(user, |entry| entry[2]))
+        let uid = id(entry.map_or(user, |entry| entry[ID]))
             .ok_or_else(|| format!("user {user:?} was not found in the sandbox's /etc/passwd"))?;
-        let home = entry.map(|entry| entry[5]).filter(|home| !home.is_empty()).unwrap_or("/").to_owned();
+        let home = entry.map(|entry| entry[HOME]).filter(|home| !home.is_empty()).unwrap_or("/").to_owned();
         if !group.is_empty() {
-            let gid = id(find_entry(&self.group, group).map_or(group, |entry| entry[2]))
+            let gid = id(find_entry(&self.group, group).map_or(group, |entry| entry[ID]))
                 .ok_or_else(|| format!("group {group:?} was not found in the sandbox's /etc/group"))?;
             return Ok(User { uid, gid, groups: vec![gid], home });
         }
-        let gid = entry.and_then(|entry| id(entry[3])).unwrap_or(0);
-        let is_member =
-            |group: &Entry| entry.is_some_and(|user| group[3].split(',').any(|name| name == user[0]));
+        let gid = entry.and_then(|entry| id(entry[PRIMARY_GROUP])).unwrap_or(0);
+        let is_member = |group: &Entry| {
+            entry.is_some_and(|user| group[MEMBERS].split(',').any(|name| name == user[NAME]))
+        };
         let mut groups: Vec<_> =
-            entries(&self.group).filter(is_member).filter_map(|group| id(group[2])).collect();
+            entries(&self.group).filter(is_member).filter_map(|group| id(group[ID])).collect();
         groups.push(gid);
         groups.sort_unstable();
         groups.dedup();
@@ -144,35 +145,45 @@ impl Accounts {
 
     /// The name of a user id.
     pub fn user_name(&self, uid: u32) -> Option<&str> {
-        entries(&self.passwd).find(|entry| id(entry[2]) == Some(uid)).map(|entry| entry[0])
+        entries(&self.passwd).find(|entry| id(entry[ID]) == Some(uid)).map(|entry| entry[NAME])
     }
 
     /// The login shell of a user id.
     pub(crate) fn shell(&self, uid: u32) -> Option<&str> {
-        find_entry(&self.passwd, &uid.to_string()).map(|entry| entry[6])
+        find_entry(&self.passwd, &uid.to_string()).map(|entry| entry[SHELL])
     }
 
     /// The name of a group id.
     pub fn group_name(&self, gid: u32) -> Option<&str> {
-        entries(&self.group).find(|entry| id(entry[2]) == Some(gid)).map(|entry| entry[0])
+        entries(&self.group).find(|entry| id(entry[ID]) == Some(gid)).map(|entry| entry[NAME])
     }
 }
 
-/// The fields of a line. Missing ones are empty. In both files, the name is field 0 and the id is field 2.
+/// The fields of a line. Missing ones are empty.
 type Entry<'a> = [&'a str; 7];
+
+// The positions of the fields: in both files, in `/etc/passwd`, and in `/etc/group`.
+const NAME: usize = 0;
+const ID: usize = 2;
+const PRIMARY_GROUP: usize = 3;
+const HOME: usize = 5;
+const SHELL: usize = 6;
+const MEMBERS: usize = 3;
 
 fn entries(file: &str) -> impl Iterator<Item = Entry<'_>> {
     let split = file.lines().map(|line| {
         let mut fields = line.trim().split(':');
         std::array::from_fn(|_| fields.next().unwrap_or_default())
     });
-    split.filter(|entry: &Entry| !entry[0].is_empty() && !entry[0].starts_with('#') && id(entry[2]).is_some())
+    split.filter(|entry: &Entry| {
+        !entry[NAME].is_empty() && !entry[NAME].starts_with('#') && id(entry[ID]).is_some()
+    })
 }
 
 /// A number is always an id, so that an entry named "1000" cannot turn user 1000 into root.
 fn find_entry<'a>(file: &'a str, key: &str) -> Option<Entry<'a>> {
     let number = id(key);
-    entries(file).find(|entry| if number.is_some() { id(entry[2]) == number } else { entry[0] == key })
+    entries(file).find(|entry| if number.is_some() { id(entry[ID]) == number } else { entry[NAME] == key })
 }
 
 /// The largest number is not an id: to system calls it means "unchanged".

@@ -149,6 +149,7 @@ fn copy_tree((from, name): (&File, &OsStr), (to, new_name): (&File, &OsStr), dep
     };
     attributes::copy(&source, &copy)?;
     let found = source.metadata()?;
+    // A copy with another owner must not keep the setuid and setgid bits.
     let kept_bits = if fchown(&copy, Some(found.uid()), Some(found.gid())).is_ok() { 0o7777 } else { 0o1777 };
     copy.set_permissions(Permissions::from_mode(found.mode() & kept_bits))?;
     copy.set_times(FileTimes::new().set_modified(found.modified()?))

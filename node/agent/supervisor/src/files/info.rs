@@ -8,6 +8,7 @@ use std::path::Path;
 
 use prost::Message as _;
 use sandkeeper_proto::v1::{self, FileType};
+use sandkeeper_vocabulary::nanos;
 
 use super::attributes;
 use super::paths::{entry, names_directory, shown};
@@ -64,7 +65,7 @@ impl Describer {
             gid,
             owner: self.users.entry(uid).or_insert_with(|| bounded(self.accounts.user_name(uid))).clone(),
             group: self.groups.entry(gid).or_insert_with(|| bounded(self.accounts.group_name(gid))).clone(),
-            modify_time: metadata.mtime().saturating_mul(1_000_000_000).saturating_add(metadata.mtime_nsec()),
+            modify_time: metadata.mtime().saturating_mul(nanos::SECOND).saturating_add(metadata.mtime_nsec()),
             link_target: target.unwrap_or_default().to_string_lossy().into_owned(),
             resolved_target: end.unwrap_or_default().to_string_lossy().into_owned(),
             target_type: end_type.unwrap_or_default().into(),

@@ -61,8 +61,15 @@ pub(super) fn entry(path: &Path) -> io::Result<PathBuf> {
     }
 }
 
-/// Resolves all links to the file that a write would change or create. Also describes the file if it exists.
-pub(super) fn write_target(path: &Path) -> io::Result<(PathBuf, Option<Metadata>)> {
+/// The file that a write would change or create.
+pub(super) struct WriteTarget {
+    /// It has no links.
+    pub(super) path: PathBuf,
+    pub(super) existing: Option<Metadata>,
+}
+
+/// Resolves all links, including a last one whose target does not exist yet.
+pub(super) fn write_target(path: &Path) -> io::Result<WriteTarget> {
     // The kernel may forbid following a link (fs.protected_symlinks).
     match fs::metadata(path) {
         Err(error) if error.kind() != ErrorKind::NotFound => return Err(error),
@@ -76,8 +83,10 @@ pub(super) fn write_target(path: &Path) -> io::Result<(PathBuf, Option<Metadata>
         path = entry(&path)?;
         match fs::symlink_metadata(&path) {
             Ok(found) if found.is_symlink() => path = path.with_file_name(fs::read_link(&path)?),
-            Ok(found) => return check_regular(&found).map(|()| (path, Some(found))),
-            Err(error) if error.kind() == ErrorKind::NotFound => return Ok((path, None)),
+            Ok(found) => return check_regular(&found).map(|()| WriteTarget { path, existing: Some(found) }),
+            Err(error) if error.kind() == ErrorKind::NotFound => {
+                return Ok(WriteTarget { path, existing: None });
+            }
             Err(error) => return Err(error),
         }
     }

@@ -130,6 +130,7 @@ impl<S: Sink> Watch<S> {
             let name = event.file_name().map(|name| OsStr::from_bytes(name.to_bytes()));
             match name.filter(|name| !name.is_empty()) {
                 _ if flags.contains(ReadFlags::QUEUE_OVERFLOW) => {
+                    // The lost events may have created directories, which need watches.
                     self.add_tree(PathBuf::new(), false)?;
                     self.report(FileEventType::Overflow, Path::new(""), self.is_directory, false)?;
                 }
@@ -144,7 +145,9 @@ impl<S: Sink> Watch<S> {
                         self.report(kind, Path::new(""), self.is_directory, false)?;
                     }
                 }
-                None if flags.contains(ReadFlags::IGNORED) => drop(self.directories.remove(&descriptor)),
+                None if flags.contains(ReadFlags::IGNORED) => {
+                    self.directories.remove(&descriptor);
+                }
                 // The parent of a subdirectory reports the same event.
                 None => {}
             }
@@ -162,9 +165,8 @@ impl<S: Sink> Watch<S> {
         name: &OsStr,
         was_staged: bool,
     ) -> io::Result<()> {
-        let (Some(directory), Some(kind)) = (self.directories.get(&descriptor), event_type(flags)) else {
-            return Ok(());
-        };
+        let Some(directory) = self.directories.get(&descriptor) else { return Ok(()) };
+        let Some(kind) = event_type(flags) else { return Ok(()) };
         let is_directory = flags.contains(ReadFlags::ISDIR);
         let path = match &self.only {
             Some(only) if only == name => PathBuf::new(),
@@ -199,7 +201,9 @@ impl<S: Sink> Watch<S> {
         while let Some(directory) = waiting.pop() {
             let path = self.base.join(&directory);
             match inotify::add_watch(&self.inotify, &path, watch_flags() | WatchFlags::ONLYDIR) {
-                Ok(descriptor) => drop(self.directories.insert(descriptor, directory.clone())),
+                Ok(descriptor) => {
+                    self.directories.insert(descriptor, directory.clone());
+                }
                 Err(error @ (Errno::NOSPC | Errno::NOMEM)) => return Err(kernel_limit(error)),
                 // It is gone already, or the user may not read it.
                 Err(_) => continue,
@@ -214,7 +218,9 @@ impl<S: Sink> Watch<S> {
                     let has_content = entry.metadata().is_ok_and(|found| found.is_file() && found.len() > 0);
                     self.report(FileEventType::Created, &path, is_directory, has_content)?;
                 }
-                waiting.extend(is_directory.then_some(path));
+                if is_directory {
+                    waiting.push(path);
+                }
                 self.check_limit(waiting.len())?;
             }
             self.check_limit(self.directories.len())?;

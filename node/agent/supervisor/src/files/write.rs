@@ -2,7 +2,6 @@
 
 use std::fs::{self, File, Metadata, Permissions};
 use std::io::{self, BufRead as _, ErrorKind, Seek as _, Write as _};
-use std::os::fd::AsRawFd as _;
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, fchown};
 use std::path::{Path, PathBuf};
 
@@ -16,10 +15,11 @@ use sandkeeper_proto::v1;
 use super::attributes;
 use super::error::too_many;
 use super::info::send_one;
-use super::paths::{create_parents, names_directory, open_regular, write_target};
+use super::paths::{WriteTarget, create_parents, names_directory, open_regular, write_target};
 use super::streams::Stdin;
 use crate::connection::Connection;
 use crate::message;
+use crate::rootfs::layers::path_of;
 
 const DEFAULT_MODE: u32 = 0o644;
 /// The most content that is held in memory for a file whose directory is not writable.
@@ -42,7 +42,7 @@ pub(super) fn write(upload: &mut Upload<'_>, path: &Path, options: &v1::WriteOpe
     if options.parents && !names_directory(path) {
         create_parents(path)?;
     }
-    let (target, old) = write_target(path)?;
+    let WriteTarget { path: target, existing } = write_target(path)?;
     let written = if options.append {
         let flags = OFlags::WRONLY | OFlags::APPEND | OFlags::CREATE;
         let mut file = open_regular(&target, flags, options.mode.unwrap_or(DEFAULT_MODE))?;
@@ -50,7 +50,7 @@ pub(super) fn write(upload: &mut Upload<'_>, path: &Path, options: &v1::WriteOpe
         set_mode(&file, options.mode)?;
         receive(upload, &mut file, u64::MAX)?;
         file.metadata()?
-    } else if let Some(old) = old {
+    } else if let Some(old) = existing {
         replace(upload, &target, &old, options)?
     } else {
         let mut new = Temporary::beside(&target)?;
@@ -113,7 +113,8 @@ fn overwrite(target: &Path, content: &mut File, options: &v1::WriteOperation) ->
 
 /// Writes the input up to its next end to `file`. The first call reports the start of the task.
 fn receive(upload: &mut Upload<'_>, file: &mut File, limit: u64) -> io::Result<()> {
-    if !std::mem::replace(&mut upload.has_started, true) {
+    if !upload.has_started {
+        upload.has_started = true;
         upload.connection.send(message::started(None, 0))?;
     }
     let mut stdin = Stdin::new(upload.connection);
@@ -152,7 +153,7 @@ impl Temporary {
         let path = target.with_file_name(temporary_name());
         let flags = OFlags::TMPFILE | OFlags::RDWR | OFlags::CLOEXEC;
         let unnamed = rustix::fs::open(target.with_file_name("."), flags, Mode::RUSR | Mode::WUSR);
-        if let Some(file) = unnamed.ok().map(File::from).filter(|file| link_to(file).exists()) {
+        if let Some(file) = unnamed.ok().map(File::from).filter(|file| path_of(file).exists()) {
             return Ok(Self { file, path, has_name: false });
         }
         let file = open_regular(&path, OFlags::RDWR | OFlags::CREATE | OFlags::EXCL, 0o600)?;
@@ -161,7 +162,7 @@ impl Temporary {
 
     fn install(&mut self, target: &Path, mode: u32) -> io::Result<Metadata> {
         if !self.has_name {
-            linkat(CWD, link_to(&self.file), CWD, &self.path, AtFlags::SYMLINK_FOLLOW)?;
+            linkat(CWD, path_of(&self.file), CWD, &self.path, AtFlags::SYMLINK_FOLLOW)?;
             self.has_name = true;
         }
         set_mode(&self.file, Some(mode))?;
@@ -178,8 +179,4 @@ impl Drop for Temporary {
             let _ = fs::remove_file(&self.path);
         }
     }
-}
-
-fn link_to(file: &File) -> PathBuf {
-    format!("/proc/self/fd/{}", file.as_raw_fd()).into()
 }

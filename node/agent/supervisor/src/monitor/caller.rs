@@ -7,7 +7,7 @@ use bytes::Bytes;
 use sandkeeper_proto::v1;
 use sandkeeper_proto::v1::exec_output::Output;
 
-use super::tail::Tail;
+use super::tail::{Piece, Tail};
 use crate::peer::Peer;
 use crate::{frame, message};
 
@@ -57,13 +57,14 @@ impl Caller {
     /// The time until which the process must wait, if more output would make this caller miss some.
     pub(super) fn blocks_until(&self, tail: &Tail) -> Option<Instant> {
         let until = if self.id == STARTER { Instant::now() } else { self.progress } + STALL_TIMEOUT;
-        (!tail.has_room_after(self.offset) && Instant::now() < until).then_some(until)
+        (!tail.has_capacity_after(self.offset) && Instant::now() < until).then_some(until)
     }
 
     /// Sends as much as the caller accepts. `exit` follows the output, and is set once there is no more.
     pub(super) fn send(&mut self, tail: &Tail, exit: Option<&v1::ExecExited>) {
         loop {
-            if self.peer.flush() > 0 || self.peer.queued() == 0 {
+            let sent = self.peer.flush();
+            if sent > 0 || self.peer.queued() == 0 {
                 self.progress = Instant::now();
             }
             if self.peer.queued() > 0 || self.ended {
@@ -72,7 +73,7 @@ impl Caller {
             if self.offset < tail.start() {
                 self.peer.send(Output::Skipped(tail.start() - self.offset));
                 self.offset = tail.start();
-            } else if let Some((stream, data)) = tail.read(self.offset) {
+            } else if let Some(Piece { stream, data }) = tail.read(self.offset) {
                 self.peer.send(stream.output(Bytes::copy_from_slice(data)));
                 self.offset += data.len() as u64;
             } else if let Some(exit) = exit {

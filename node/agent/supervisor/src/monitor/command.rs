@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::os::fd::AsFd;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, Instant};
 
 use fork::Signal;
 use nix::sys::prctl;
@@ -12,9 +12,10 @@ use nix::sys::time::TimeValLike;
 use nix::unistd::geteuid;
 use rustix::process::{WaitOptions, WaitStatus, wait};
 use sandkeeper_proto::v1::{self, ProcessLimit, TunnelFailureKind};
+use sandkeeper_system::unix_time;
 
 use super::session::Session;
-use super::stdio::Stdio;
+use super::stdio::{Ends, Stdio};
 use crate::config::Config;
 use crate::files::Paths;
 use crate::message::Failure;
@@ -57,6 +58,12 @@ pub(super) struct Command<'a> {
     oom_kills_at_start: u64,
 }
 
+/// A command that has just started, and the monitor's side of its streams.
+pub(super) struct Started<'a> {
+    pub(super) command: Command<'a>,
+    pub(super) stdio: Stdio,
+}
+
 impl<'a> Command<'a> {
     /// Starts the command, and completes its description in `process`.
     pub(super) fn start(
@@ -64,7 +71,7 @@ impl<'a> Command<'a> {
         user_error: TunnelFailureKind,
         config: &'a Config,
         process: &mut v1::Process,
-    ) -> Result<(Self, Stdio), Failure> {
+    ) -> Result<Started<'a>, Failure> {
         let spec = task.command.unwrap_or_default();
         let timeout = task
             .timeout
@@ -103,7 +110,7 @@ impl<'a> Command<'a> {
         let is_session = session.is_some();
         let (launch, words) =
             session.map_or((Launch::Program, spec.command), |found| (found.launch, found.command));
-        let (mut stdio, streams) = if let Some(size) = spec.terminal {
+        let Ends { monitor: mut stdio, command: streams } = if let Some(size) = spec.terminal {
             envs.entry("TERM".to_owned()).or_insert_with(|| "xterm".to_owned());
             Stdio::terminal(size, &spec.terminal_modes, uid)
                 .map_err(|error| Failure::cannot_start("cannot open a terminal", error))?
@@ -116,12 +123,15 @@ impl<'a> Command<'a> {
         }
 
         // A timeout must reach all descendants.
-        let adopts_orphans = (!as_docker || timeout.is_some()) && prctl::set_child_subreaper(true).is_ok();
+        let needs_orphans = !as_docker || timeout.is_some();
+        let adopts_orphans = if needs_orphans { prctl::set_child_subreaper(true).is_ok() } else { false };
         let marker = tree::needs_marker(config).then_some(process.process_id);
-        envs.extend(marker.map(|id| (tree::MARKER.to_owned(), id.to_string())));
+        if let Some(id) = marker {
+            envs.insert(tree::MARKER.to_owned(), id.to_string());
+        }
         let oom_kills_at_start = oom_kills(&config.oom_counters);
         let started = Instant::now();
-        let start_time = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
+        let start_time = unix_time::now_nanos();
         // Only the leader of a session can take a terminal.
         let empty_group = (task.no_leader && spec.terminal.is_none()).then(EmptyGroup::create).transpose()?;
         let group = empty_group.as_ref().map(|group| group.id);
@@ -143,7 +153,7 @@ impl<'a> Command<'a> {
         .spawn()?;
 
         process.pid = pid;
-        process.start_time = start_time.as_nanos() as i64;
+        process.start_time = start_time;
         let command = Self {
             marker,
             pid,
@@ -162,7 +172,7 @@ impl<'a> Command<'a> {
             oom_counters: &config.oom_counters,
             oom_kills_at_start,
         };
-        Ok((command, stdio))
+        Ok(Started { command, stdio })
     }
 
     pub(super) fn is_session(&self) -> bool {

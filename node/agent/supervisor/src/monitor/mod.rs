@@ -11,7 +11,7 @@ mod tail;
 use std::fs::File;
 use std::os::fd::AsFd;
 use std::os::unix::net::UnixStream;
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use nix::sys::signal::{SigSet, Signal};
@@ -19,9 +19,10 @@ use nix::sys::signalfd::SignalFd;
 use rustix::event::{PollFd, PollFlags};
 use sandkeeper_proto::v1::exec_input::Input;
 use sandkeeper_proto::v1::{self, TunnelFailureKind};
+use sandkeeper_system::unix_time;
 
 use self::caller::Caller;
-use self::command::Command;
+use self::command::{Command, Started};
 use self::stdio::{MAX_PIPE_BYTES, Stdio};
 use self::tail::{Stream, Tail};
 use crate::autostart::Records;
@@ -55,12 +56,13 @@ pub(crate) struct Start {
 /// Runs a command for the caller at `stream`.
 pub(crate) fn run(start: Start, stream: UnixStream, config: &Config) {
     let Start { task, user_error, mut process, control } = start;
+    // A process that starts from its record has no caller, so its failure shows only in the list of processes.
     let is_restart = process.autostart && !task.autostart;
     let start = |task| Command::start(task, user_error, config, &mut process);
     let started = system::signal_fd(&SigSet::from(Signal::SIGCHLD))
         .map_err(|error| Failure::cannot_start("cannot watch for the command's exit", error))
         .and_then(|exits| Ok((exits, Records::new(config).record(task, start)?)));
-    let (exits, (command, stdio)) = match started {
+    let (exits, Started { command, stdio }) = match started {
         Ok(started) => started,
         Err(failure) => {
             if is_restart {
@@ -76,7 +78,8 @@ pub(crate) fn run(start: Start, stream: UnixStream, config: &Config) {
     if command.as_docker {
         monitor.drain_time = DOCKER_DRAIN_TIMEOUT;
     }
-    monitor.command = Some((command, exits));
+    monitor.command = Some(command);
+    monitor.exits = Some(exits);
     monitor.stdio = stdio;
     monitor.control = Some(control);
     monitor.report(None, None);
@@ -87,7 +90,7 @@ pub(crate) fn run(start: Start, stream: UnixStream, config: &Config) {
 /// Lists a process that has no caller as exited, with the exit code of a shell and the reason as its output.
 fn report_failed_start(mut process: v1::Process, failure: &Failure, control: &Control) {
     process.pid = std::process::id() as i32;
-    process.start_time = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_nanos() as i64;
+    process.start_time = unix_time::now_nanos();
     process.exit_code = Some(if failure.kind == TunnelFailureKind::ProgramNotFound { 127 } else { 126 });
     let mut tail = Tail::default();
     tail.push(Stream::Stderr, format!("sandkeeper: {}\n", failure.reason).as_bytes());
@@ -119,8 +122,10 @@ pub(crate) fn replay(
 
 struct Monitor<'a> {
     process: v1::Process,
-    /// The command, and the descriptor that reports child exits. `None` in a replay.
-    command: Option<(Command<'a>, SignalFd)>,
+    /// `None` in a replay.
+    command: Option<Command<'a>>,
+    /// Reports the exits of children. `None` in a replay.
+    exits: Option<SignalFd>,
     stdio: Stdio,
     /// `None` once the server has closed it.
     control: Option<Control>,
@@ -142,6 +147,7 @@ impl Monitor<'_> {
         Self {
             process,
             command: None,
+            exits: None,
             stdio: Stdio::default(),
             control: None,
             callers: Vec::new(),
@@ -158,10 +164,11 @@ impl Monitor<'_> {
     fn run(mut self) {
         loop {
             self.send_output();
-            if self.close_at.take_if(|at| *at <= Instant::now()).is_some() {
+            if self.close_at.is_some_and(|at| at <= Instant::now()) {
+                self.close_at = None;
                 self.stdio.outputs.clear();
             }
-            let will_kill = self.command.as_ref().is_some_and(|(command, _)| command.kill_at().is_some());
+            let will_kill = self.command.as_ref().is_some_and(|command| command.kill_at().is_some());
             let is_idle = self.callers.is_empty() && self.stdio.outputs.is_empty() && self.control.is_none();
             if self.output_ended && is_idle && !will_kill {
                 return;
@@ -176,17 +183,15 @@ impl Monitor<'_> {
 
     /// Returns the callers that have disconnected.
     fn wait(&mut self) -> Vec<u64> {
-        let has_room = !self.stdio.input.is_full();
+        let has_capacity = !self.stdio.input.is_full();
         let mut fds: Vec<_> = self
             .callers
             .iter()
-            .map(|caller| caller.peer.poll_fd(has_room && caller.accepts_input()))
+            .map(|caller| caller.peer.poll_fd(has_capacity && caller.accepts_input()))
             .collect();
         let mut deadlines = Vec::from_iter(self.close_at);
-        if let Some((command, exits)) = &self.command {
-            fds.push(PollFd::new(exits, PollFlags::IN));
-            deadlines.extend(command.kill_at());
-        }
+        fds.extend(self.exits.as_ref().map(|exits| PollFd::new(exits, PollFlags::IN)));
+        deadlines.extend(self.command.as_ref().and_then(Command::kill_at));
         fds.extend(self.control.as_ref().map(|control| PollFd::new(control, PollFlags::IN)));
         fds.extend(self.stdio.input.poll_fd());
         // The deadlines come first. One that passed after the check for backpressure would be missed.
@@ -212,7 +217,7 @@ impl Monitor<'_> {
 
     /// Whether this is a session without a terminal that ends with its caller.
     fn is_piped_session(&self) -> bool {
-        let is_session = self.command.as_ref().is_some_and(|(command, _)| command.is_session());
+        let is_session = self.command.as_ref().is_some_and(Command::is_session);
         is_session && !self.process.terminal && !self.process.detached
     }
 
@@ -235,7 +240,8 @@ impl Monitor<'_> {
     }
 
     fn update_command(&mut self) {
-        let Some((command, exits)) = &mut self.command else { return };
+        let Some(command) = &mut self.command else { return };
+        let Some(exits) = &self.exits else { return };
         while let Ok(Some(_)) = exits.read_signal() {}
         command.update();
         if self.process.exit_code.is_none()
@@ -285,7 +291,7 @@ impl Monitor<'_> {
     }
 
     fn abandon(&mut self) {
-        if let Some((command, _)) = &mut self.command {
+        if let Some(command) = &mut self.command {
             command.abandon();
             if command.is_session() {
                 self.stdio.finish();
@@ -307,7 +313,7 @@ impl Monitor<'_> {
                 match (input, &self.command) {
                     (Some(Input::Stdin(data)), _) => self.stdio.input.push(data, Some(caller.id)),
                     // A lost caller also ends the input, and a Ctrl-D would submit the line that it was typing.
-                    (Some(Input::EndOfStdin(_)), Some((command, _)))
+                    (Some(Input::EndOfStdin(_)), Some(command))
                         if command.is_session() && self.process.terminal => {}
                     (Some(Input::EndOfStdin(_)), _) => {
                         self.stdio.end_input();
@@ -320,7 +326,7 @@ impl Monitor<'_> {
                     {
                         self.stdio.close_stdout();
                     }
-                    (Some(Input::Signal(number)), Some((command, _))) => command.signal(number),
+                    (Some(Input::Signal(number)), Some(command)) => command.signal(number),
                     (Some(Input::Signal(_) | Input::CellStarted(_) | Input::CellEnded(_)) | None, _) => {}
                 }
             }
@@ -344,7 +350,8 @@ impl Monitor<'_> {
                 return;
             }
             let pipe = &mut self.stdio.outputs[index];
-            if !pipe.read(&mut self.buffer) {
+            let is_open = pipe.read(&mut self.buffer);
+            if !is_open {
                 self.stdio.close_output(index);
                 continue;
             }
@@ -366,7 +373,7 @@ impl Monitor<'_> {
         if is_drained && !self.output_ended && !self.awaits_eof() {
             self.output_ended = true;
             self.stdio.finish();
-            if self.command.as_ref().is_some_and(|(command, _)| command.as_docker) && !self.process.detached {
+            if self.command.as_ref().is_some_and(|command| command.as_docker) && !self.process.detached {
                 self.close_at = Some(Instant::now() + DOCKER_DRAIN_TIMEOUT);
             }
             // Without the file, later callers get only the exit.
@@ -396,11 +403,12 @@ impl Monitor<'_> {
     }
 
     fn report(&mut self, output_bytes: Option<u64>, output: Option<&File>) {
-        let group = self.command.as_ref().and_then(|(command, _)| command.group);
+        let group = self.command.as_ref().and_then(|command| command.group);
         let report = Report { process: self.process.clone(), output_bytes, group };
         let Some(control) = &self.control else { return };
         // A closed socket also tells the server that this monitor is done.
-        if control.send(&report, output.map(AsFd::as_fd)).is_err() && output_bytes.is_some() {
+        let sent = control.send(&report, output.map(AsFd::as_fd));
+        if sent.is_err() && output_bytes.is_some() {
             self.control = None;
         }
     }

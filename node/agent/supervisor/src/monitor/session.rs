@@ -43,6 +43,7 @@ impl Session {
         for variable in ["USER", "LOGNAME"] {
             envs.entry(variable.to_owned()).or_insert_with(|| name.clone());
         }
+        // The marker is not a part of the command.
         let words = match &spec.command[..] {
             [marker, words @ ..] if marker == MARKER => words,
             words => words,

@@ -42,9 +42,16 @@ pub(super) struct Stdio {
     terminal: Option<OwnedFd>,
 }
 
+/// Both ends of a command's streams.
+pub(super) struct Ends {
+    pub(super) monitor: Stdio,
+    /// The command's standard input, output and error.
+    pub(super) command: [OwnedFd; 3],
+}
+
 impl Stdio {
-    /// Also returns the command's standard input, output and error.
-    pub(super) fn pipes(stdin: bool) -> io::Result<(Self, [OwnedFd; 3])> {
+    /// Creates pipes. Without `stdin`, the command's input is empty.
+    pub(super) fn pipes(stdin: bool) -> io::Result<Ends> {
         let mut ours = Self::default();
         let stdin = if stdin {
             let (reader, writer) = io::pipe()?;
@@ -59,15 +66,15 @@ impl Stdio {
             Ok(writer.into())
         };
         let theirs = [stdin, output(Stream::Stdout)?, output(Stream::Stderr)?];
-        Ok((ours, theirs))
+        Ok(Ends { monitor: ours, command: theirs })
     }
 
-    /// As [`Self::pipes`], for a terminal that belongs to `owner`.
+    /// Opens a terminal that belongs to `owner`.
     pub(super) fn terminal(
         size: v1::TerminalSize,
         modes: &BTreeMap<u32, u32>,
         owner: Option<u32>,
-    ) -> io::Result<(Self, [OwnedFd; 3])> {
+    ) -> io::Result<Ends> {
         let flags = OpenptFlags::RDWR | OpenptFlags::NOCTTY | OpenptFlags::CLOEXEC;
         let master = non_blocking(openpt(flags)?)?;
         unlockpt(&master)?;
@@ -93,7 +100,7 @@ impl Stdio {
             terminal: Some(master),
         };
         ours.resize(size);
-        Ok((ours, [slave.try_clone()?, slave.try_clone()?, slave]))
+        Ok(Ends { monitor: ours, command: [slave.try_clone()?, slave.try_clone()?, slave] })
     }
 
     /// Lets the pipes take as much as possible at once. Node.js loses the rest of a write if the program then exits.
@@ -198,7 +205,8 @@ impl InputQueue {
     pub(super) fn flush(&mut self, mut taken: impl FnMut(u64, usize)) {
         while let Some(message) = self.messages.front_mut() {
             if let Some(pipe) = self.pipe.as_mut().filter(|_| !message.unwritten.is_empty()) {
-                if self.bytes > PIPE_BYTES && !std::mem::replace(&mut self.enlarged, true) {
+                if self.bytes > PIPE_BYTES && !self.enlarged {
+                    self.enlarged = true;
                     enlarge(&*pipe);
                 }
                 match pipe.write(&message.unwritten) {
@@ -243,7 +251,8 @@ impl OutputPipe {
         buffer.clear();
         match read(&self.fd, spare_capacity(buffer)) {
             Ok(count @ 1..) => {
-                if count >= PIPE_BYTES && !std::mem::replace(&mut self.enlarged, true) {
+                if count >= PIPE_BYTES && !self.enlarged {
+                    self.enlarged = true;
                     enlarge(&self.fd);
                 }
                 true

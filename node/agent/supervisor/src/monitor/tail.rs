@@ -35,6 +35,13 @@ impl Stream {
     }
 }
 
+/// Consecutive output of one stream.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct Piece<'a> {
+    pub(super) stream: Stream,
+    pub(super) data: &'a [u8],
+}
+
 struct Chunk {
     offset: u64,
     stream: Stream,
@@ -59,7 +66,7 @@ impl Tail {
     }
 
     /// Whether another push of any size keeps the output from `offset` on.
-    pub(super) fn has_room_after(&self, offset: u64) -> bool {
+    pub(super) fn has_capacity_after(&self, offset: u64) -> bool {
         let first = self.index(offset);
         let kept = self.chunks.get(first).map_or(0, |chunk| self.end - chunk.offset);
         kept as usize + frame::MAX_DATA_BYTES <= MAX_BYTES && self.chunks.len() - first < MAX_CHUNKS
@@ -80,9 +87,10 @@ impl Tail {
     }
 
     /// The output from `offset` to the end of its chunk.
-    pub(super) fn read(&self, offset: u64) -> Option<(Stream, &[u8])> {
+    pub(super) fn read(&self, offset: u64) -> Option<Piece<'_>> {
         let chunk = self.chunks.get(self.index(offset))?;
-        Some((chunk.stream, &chunk.data[offset.checked_sub(chunk.offset)? as usize..]))
+        let start = offset.checked_sub(chunk.offset)? as usize;
+        Some(Piece { stream: chunk.stream, data: &chunk.data[start..] })
     }
 
     /// The index of the first chunk that ends after `offset`.
@@ -137,7 +145,7 @@ mod tests {
             let mut tail = Tail::default();
             let data = vec![7; size];
             let mut streams = [Stream::Stdout, Stream::Stderr].into_iter().cycle();
-            while tail.has_room_after(0) {
+            while tail.has_capacity_after(0) {
                 tail.push(streams.next().unwrap(), &data);
             }
             assert_eq!(tail.start(), 0);

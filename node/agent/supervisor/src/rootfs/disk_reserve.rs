@@ -29,8 +29,15 @@ const PROVIDED_FILES: [&str; 3] = ["hostname", "hosts", "resolv.conf"];
 #[must_use]
 pub struct DiskReserve {
     dir: PathBuf,
-    /// ext4's setting for its reserved blocks, with the value to restore.
-    blocks: Option<(File, Vec<u8>)>,
+    /// `None`: no blocks were borrowed.
+    blocks: Option<BorrowedBlocks>,
+}
+
+/// ext4's setting `reserved_clusters`, while it is lowered to 0.
+#[derive(Debug)]
+struct BorrowedBlocks {
+    setting: File,
+    original_value: Vec<u8>,
 }
 
 impl DiskReserve {
@@ -42,7 +49,10 @@ impl DiskReserve {
     pub fn release(dir: &Path) -> io::Result<Self> {
         let has_inodes = |count| statvfs(dir).map(|usage| usage.f_ffree >= count);
         if !has_inodes(RESERVED_INODES)? {
-            reserve_files(dir).for_each(|path| drop(fs::remove_file(path)));
+            for path in reserve_files(dir) {
+                // A new disk has no reserve yet.
+                let _ = fs::remove_file(path);
+            }
         }
         // A disk that was filled before it had a reserve gives up files that the next start can write again.
         for path in provided_files(&dir.join("upper/etc")) {
@@ -55,13 +65,15 @@ impl DiskReserve {
             return Err(io::Error::new(ErrorKind::StorageFull, reason));
         }
         // Most mounts of a full disk succeed without these blocks, so a read-only sysfs is not an error.
-        let blocks = if statvfs(dir)?.f_bavail < LOW_BLOCKS { release_blocks(dir).ok() } else { None };
+        let blocks = if statvfs(dir)?.f_bavail < LOW_BLOCKS { borrow_blocks(dir).ok() } else { None };
         Ok(Self { dir: dir.to_owned(), blocks })
     }
 
     /// Takes back as much of the reserve as is free, or creates it on a new disk.
     pub fn restore(self) {
-        reserve_files(&self.dir).for_each(|path| drop(File::create_new(path)));
+        for path in reserve_files(&self.dir) {
+            let _ = File::create_new(path);
+        }
     }
 }
 
@@ -69,8 +81,8 @@ impl DiskReserve {
 /// original.
 impl Drop for DiskReserve {
     fn drop(&mut self) {
-        if let Some((setting, value)) = &self.blocks {
-            let _ = setting.write_at(value, 0);
+        if let Some(BorrowedBlocks { setting, original_value }) = &self.blocks {
+            let _ = setting.write_at(original_value, 0);
         }
     }
 }
@@ -79,6 +91,7 @@ fn reserve_files(dir: &Path) -> impl Iterator<Item = PathBuf> {
     (0..RESERVED_INODES).map(move |index| dir.join(format!(".reserve-{index}")))
 }
 
+/// The files in `etc` that a start writes again: [`PROVIDED_FILES`], and `mtab` if it is the usual link.
 fn provided_files(etc: &Path) -> Vec<PathBuf> {
     if !fs::symlink_metadata(etc).is_ok_and(|found| found.is_dir()) {
         return Vec::new();
@@ -88,14 +101,14 @@ fn provided_files(etc: &Path) -> Vec<PathBuf> {
     mtab.into_iter().chain(PROVIDED_FILES.map(|name| etc.join(name))).collect()
 }
 
-/// The setting lasts until the file system is unmounted.
-fn release_blocks(dir: &Path) -> io::Result<(File, Vec<u8>)> {
+/// Lets files use the blocks that ext4 reserves. The setting lasts until the file system is unmounted.
+fn borrow_blocks(dir: &Path) -> io::Result<BorrowedBlocks> {
     let device = fs::metadata(dir)?.dev();
     let device = fs::read_link(format!("/sys/dev/block/{}:{}", major(device), minor(device)))?;
     let name = device.file_name().ok_or(ErrorKind::NotFound)?;
     let path = Path::new("/sys/fs/ext4").join(name).join("reserved_clusters");
-    let value = fs::read(&path)?;
+    let original_value = fs::read(&path)?;
     let setting = File::options().write(true).open(&path)?;
     setting.write_at(b"0", 0)?;
-    Ok((setting, value))
+    Ok(BorrowedBlocks { setting, original_value })
 }

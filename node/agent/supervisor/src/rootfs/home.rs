@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 
 use rustix::fs::{AtFlags, CWD, Timespec, Timestamps, readlinkat, statvfs, utimensat};
 
-use crate::layers::{entry, locate, path_of};
+use super::layers::{entry, locate, path_of};
 
 /// The mount path of a sandbox's home volume.
 pub const VOLUME: &str = "/home/agent";
@@ -74,6 +74,7 @@ fn fill_within(volume: &Path, source: &Source<'_>, mut space: Space) -> io::Resu
         return Ok(Vec::new());
     }
     let staging = volume.join(STAGING);
+    // An earlier start may have been interrupted.
     remove(&staging)?;
     let own = source.own_home();
     let skeleton = locate(source.layers, Path::new(SKELETON));
@@ -84,6 +85,7 @@ fn fill_within(volume: &Path, source: &Source<'_>, mut space: Space) -> io::Resu
         (!found.is_empty()).then(|| Item { found, is_skeleton })
     };
     let mut copier = Copier { source, deadline: Instant::now() + TIMEOUT, links: HashMap::new() };
+    // The first pass only measures, so that one large entry cannot crowd out many small ones.
     let mut sized = Vec::new();
     let mut left_out = Vec::new();
     for name in names(own.iter().chain(&skeleton)).into_iter().filter(|name| name != STAGING) {
@@ -104,7 +106,8 @@ fn fill_within(volume: &Path, source: &Source<'_>, mut space: Space) -> io::Resu
         let Some(item) = item(&name) else { continue };
         let target = staging.join(&name);
         let fits = size.bytes <= space.bytes && size.inodes <= space.inodes;
-        if fits && copier.copy(&item.found, &target, item.is_skeleton).is_ok() {
+        let is_copied = fits && copier.copy(&item.found, &target, item.is_skeleton).is_ok();
+        if is_copied {
             space = Space { bytes: space.bytes - size.bytes, inodes: space.inodes - size.inodes };
         } else {
             remove(&target)?;
@@ -139,10 +142,17 @@ impl Source<'_> {
         let found = locate(self.layers, self.home);
         let root = locate(self.layers, Path::new("/"));
         let top = |files: &[File]| files.first().and_then(|file| file.metadata().ok());
-        let (Some(home), Some(root)) = (top(&found), top(&root)) else { return Vec::new() };
+        let home = top(&found);
+        let root = top(&root);
+        let Some(home) = home else { return Vec::new() };
+        let Some(root) = root else { return Vec::new() };
         let is_own =
             self.home.starts_with("/home") || (self.stored_id)(home.uid()) == (self.stored_id)(self.uid);
-        if home.is_dir() && is_own && Inode::of(&home) != Inode::of(&root) { found } else { Vec::new() }
+        if home.is_dir() && is_own && Inode::from_metadata(&home) != Inode::from_metadata(&root) {
+            found
+        } else {
+            Vec::new()
+        }
     }
 
     /// Creates a file of the user's, unless the name is taken.
@@ -160,7 +170,7 @@ struct Inode {
 }
 
 impl Inode {
-    fn of(file: &Metadata) -> Self {
+    fn from_metadata(file: &Metadata) -> Self {
         Self { device: file.dev(), number: file.ino() }
     }
 }
@@ -192,7 +202,10 @@ impl Copier<'_> {
         if depth > MAX_DEPTH {
             return Err(ErrorKind::InvalidFilename.into());
         }
-        if !metadata.is_file() || metadata.nlink() == 1 || linked.insert(Inode::of(&metadata)) {
+        // The hard links of a file count once.
+        let has_links = metadata.is_file() && metadata.nlink() != 1;
+        let is_first = if has_links { linked.insert(Inode::from_metadata(&metadata)) } else { true };
+        if is_first {
             size.bytes = size.bytes.saturating_add(metadata.len().next_multiple_of(BLOCK_BYTES));
             size.inodes += 1;
         }
@@ -209,7 +222,7 @@ impl Copier<'_> {
             symlink(OsStr::from_bytes(readlinkat(&found[0], "", Vec::new())?.as_bytes()), target)?;
         } else {
             if metadata.nlink() > 1 && !for_user {
-                let earlier = self.links.insert(Inode::of(&metadata), target.to_owned());
+                let earlier = self.links.insert(Inode::from_metadata(&metadata), target.to_owned());
                 if earlier.is_some_and(|earlier| fs::hard_link(earlier, target).is_ok()) {
                     return Ok(());
                 }

@@ -12,8 +12,8 @@ use std::rc::Rc;
 use rustix::fs::{Mode, OFlags, XattrFlags, lgetxattr, lsetxattr, mkdirat, openat};
 use rustix::io::Errno;
 
-use crate::home::VOLUME;
-use crate::layers::path_of;
+use super::home::VOLUME;
+use super::layers::path_of;
 
 /// A user and its primary group, by the ids that a volume stores.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -31,7 +31,7 @@ impl Owner {
         Self { uid, gid }
     }
 
-    fn of(file: &fs::Metadata) -> Self {
+    fn from_metadata(file: &fs::Metadata) -> Self {
         Self::new(file.uid(), file.gid())
     }
 }
@@ -41,7 +41,7 @@ const LAST_USER: &str = "trusted.sandkeeper.user";
 
 /// Gives `user` the directory `volume`. If another user had it, as after a change of the image, that one's files follow.
 pub fn hand_over(volume: &Path, user: Owner) -> io::Result<()> {
-    let previous = Owner::of(&fs::symlink_metadata(volume)?);
+    let previous = Owner::from_metadata(&fs::symlink_metadata(volume)?);
     // A user who gives its own home away, as to a service, must find the files as it has left them.
     if previous.uid != user.uid && last_user(volume) != Some(user.uid) {
         replace_owner(volume, previous, user)?;
@@ -53,7 +53,7 @@ pub fn hand_over(volume: &Path, user: Owner) -> io::Result<()> {
 /// Gives `user` the directory `volume`, and none of its files.
 pub fn claim(volume: &Path, user: Owner) -> io::Result<()> {
     // Any write would cause another checkpoint.
-    if Owner::of(&fs::symlink_metadata(volume)?) != user {
+    if Owner::from_metadata(&fs::symlink_metadata(volume)?) != user {
         lchown(volume, Some(user.uid), Some(user.gid))?;
     }
     if last_user(volume) != Some(user.uid) {
@@ -93,7 +93,7 @@ fn replace_owner(top: &Path, previous: Owner, user: Owner) -> io::Result<()> {
 pub fn create_parents(volume: &Path, mount_point: &Path, root: u32) -> io::Result<()> {
     let Some(parents) = mount_point.strip_prefix(VOLUME).ok().and_then(Path::parent) else { return Ok(()) };
     let mut directory = File::open(volume)?;
-    let user = Owner::of(&directory.metadata()?);
+    let user = Owner::from_metadata(&directory.metadata()?);
     for component in parents.components() {
         let Component::Normal(name) = component else { break };
         let is_new = mkdirat(&directory, name, Mode::from_raw_mode(0o755)).is_ok();
@@ -127,7 +127,7 @@ mod tests {
             lchown(path, Some(5), Some(5)).unwrap();
         }
         hand_over(dir.path(), Owner::new(0, 0)).unwrap();
-        assert_eq!(Owner::of(&file.metadata().unwrap()), Owner::new(5, 5));
+        assert_eq!(Owner::from_metadata(&file.metadata().unwrap()), Owner::new(5, 5));
     }
 
     #[test]
@@ -135,7 +135,7 @@ mod tests {
     fn only_the_previous_users_files_change_and_no_link_is_followed() {
         let dir = tempfile::tempdir().unwrap();
         let path = |name: &str| dir.path().join(name);
-        let owner = |name: &str| Owner::of(&fs::symlink_metadata(path(name)).unwrap());
+        let owner = |name: &str| Owner::from_metadata(&fs::symlink_metadata(path(name)).unwrap());
         let own = [("home", 5, 5), ("home/roots", 0, 0), ("home/roots/own", 5, 5), ("home/shared", 5, 50)];
         for (name, uid, gid) in own.into_iter().chain([("outside", 5, 5), ("outside/own", 5, 5)]) {
             fs::create_dir(path(name)).unwrap();

@@ -47,9 +47,12 @@ pub fn locate(layers: &[PathBuf], path: &Path) -> Vec<File> {
         match name.as_bytes() {
             b"/" => entered.clear(),
             b"." => {}
-            b".." => drop(entered.pop()),
+            b".." => {
+                entered.pop();
+            }
             _ => {
                 let found = entry(entered.last().unwrap_or(&root), &name);
+                // `readlinkat` fails for anything but a link.
                 match found.first().map(|top| readlinkat(top, "", Vec::new())) {
                     Some(Ok(target)) if links < MAX_LINKS => {
                         links += 1;

@@ -39,7 +39,13 @@ pub fn updated(passwd: &str, (uid, gid): (u32, u32), home: &str, replace_home: b
     let is_user =
         |fields: &&mut Vec<&str>| !fields[0].starts_with('#') && fields.get(UID_FIELD) == Some(&&*uid);
     match lines.iter_mut().find(is_user) {
-        Some(fields) => *fields.get_mut(HOME_FIELD).filter(|old| replace_home && **old != home)? = home,
+        Some(fields) => {
+            let old_home = fields.get_mut(HOME_FIELD)?;
+            if !replace_home || *old_home == home {
+                return None;
+            }
+            *old_home = home;
+        }
         None => lines.push(vec![&uid, "x", &uid, &gid, "", home, "/bin/sh"]),
     }
     Some(lines.iter().map(|fields| fields.join(":") + "\n").collect())

@@ -3,7 +3,7 @@
 //! The `/etc/profile` of Debian and Alpine replaces `PATH`, which hides the programs that an image adds with `ENV`. It then
 //! runs the scripts in `/etc/profile.d`, where the runtimes add one that restores the sandbox's directories.
 
-use crate::home::VOLUME;
+use super::home::VOLUME;
 
 /// The search path, unless the image or the caller sets one.
 pub const DEFAULT_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";

@@ -15,8 +15,13 @@ pub(super) struct Helpers {
     noun: &'static str,
     /// How many can exist at once.
     limit: usize,
-    /// Each one's id and control socket. It ends when its socket is closed.
-    entries: Vec<(String, Control)>,
+    entries: Vec<Helper>,
+}
+
+struct Helper {
+    id: String,
+    /// The process ends when this is closed.
+    control: Control,
 }
 
 impl Helpers {
@@ -40,13 +45,13 @@ impl Helpers {
     }
 
     pub(super) fn insert(&mut self, id: String, control: Control) {
-        self.entries.push((id, control));
+        self.entries.push(Helper { id, control });
     }
 
     /// Hands a request and its connection to the process, which responds.
     pub(super) fn hand_over(&mut self, id: &str, request: &impl Message, peer: &Peer) -> Result<(), Failure> {
         let index = self.find(id)?;
-        self.entries[index].1.send(request, Some(peer.as_fd())).map_err(|error| {
+        self.entries[index].control.send(request, Some(peer.as_fd())).map_err(|error| {
             Failure::new(TunnelFailureKind::TooMany, format!("cannot reach the {} now: {error}", self.noun))
         })
     }
@@ -59,7 +64,7 @@ impl Helpers {
 
     fn find(&mut self, wanted: &str) -> Result<usize, Failure> {
         self.forget_exited();
-        self.entries.iter().position(|(id, _)| id == wanted).ok_or_else(|| {
+        self.entries.iter().position(|helper| helper.id == wanted).ok_or_else(|| {
             let reason = format!(
                 "{} {wanted:?} does not exist: it was removed, it expired, or the sandbox has restarted",
                 self.noun
@@ -69,6 +74,6 @@ impl Helpers {
     }
 
     fn forget_exited(&mut self) {
-        self.entries.retain(|(_, control)| !matches!(control.receive::<()>(), Received::Closed));
+        self.entries.retain(|helper| !matches!(helper.control.receive::<()>(), Received::Closed));
     }
 }

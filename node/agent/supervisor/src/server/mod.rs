@@ -186,7 +186,7 @@ impl Server {
 
     fn run(&mut self) -> End {
         let _ = self.listener.reserve();
-        for task in self.table.recorded(&self.config) {
+        for task in self.table.load_records(&self.config) {
             // These processes have no caller, so the other end is closed.
             if let Ok((stream, _)) = UnixStream::pair()
                 && let Ok(Some(job)) = self.start_command(task, TunnelFailureKind::NotFound)
@@ -207,6 +207,7 @@ impl Server {
             fds.extend(self.variables.poll_fds());
             let events = system::wait(&mut fds, deadline);
 
+            // The events are in the order of `fds`: signals, the listener, connections, controls, and then the variables.
             let controls = self.table.controls().zip(&events[2 + self.connections.len()..]);
             let ready: Vec<_> =
                 controls.filter(|(_, events)| !events.is_empty()).map(|((id, _), _)| id).collect();
@@ -232,6 +233,7 @@ impl Server {
                 return End::Forked(job, stream);
             }
             // This comes last, because a thawed sandbox gets its signal together with the request to shut down.
+            self.shutdown.update();
             if !self.shutdown.is_waiting()
                 && let Some(code) = self.exit_code
             {
@@ -249,7 +251,8 @@ impl Server {
                 self.exit_code = Some(0);
             }
             if number != SIGCHLD as i32
-                && let (Some(workload), Some(signal)) = (self.workload, tree::signal(number))
+                && let Some(workload) = self.workload
+                && let Some(signal) = tree::signal(number)
             {
                 tree::signal_process(workload, signal);
             }
@@ -294,6 +297,7 @@ impl Server {
                     continue;
                 }
                 if let Some(Task::ShutDown(_)) = task {
+                    self.table.refresh();
                     self.shutdown =
                         Shutdown::begin(self.table.running(), peer, self.config.workload.is_some());
                     continue;
@@ -347,11 +351,12 @@ impl Server {
                 Vec::new()
             }
             Some(task @ (Task::File(_) | Task::ReadFiles(_) | Task::WriteFiles(_))) => {
-                return Ok(self.fork()?.is_none().then_some(Job::Files(task)));
+                return self.fork_for(Job::Files(task));
             }
             Some(Task::Socket(task)) => return self.serve_socket(task, peer),
             Some(Task::ListProcesses(_)) => self.table.list(),
             Some(Task::Signal(task)) => {
+                // Signalling a tree scans /proc, which needs descriptors even when none are left.
                 self.listener.release();
                 let signalled = self.table.signal(&task);
                 let _ = self.listener.reserve();
@@ -384,8 +389,7 @@ impl Server {
         user_error: TunnelFailureKind,
     ) -> Result<Option<Job>, Failure> {
         let process = self.table.admit(&task)?;
-        let pair = self.listener.reserve().and_then(|()| Control::pair());
-        let (ours, control) = pair.map_err(|error| Failure::cannot_start("cannot start a command", error))?;
+        let (ours, control) = self.control_pair("cannot start a command")?;
         let Some(monitor) = self.fork()? else {
             return Ok(Some(Job::Command(monitor::Start { task, user_error, process, control })));
         };
@@ -401,8 +405,7 @@ impl Server {
         options: v1::WatchOperation,
     ) -> Result<Option<Job>, Failure> {
         let id = self.watchers.admit()?;
-        let pair = self.listener.reserve().and_then(|()| Control::pair());
-        let (ours, control) = pair.map_err(|error| Failure::cannot_start("cannot start a watcher", error))?;
+        let (ours, control) = self.control_pair("cannot start a watcher")?;
         if self.fork()?.is_none() {
             return Ok(Some(Job::Watcher(NewWatcher { id, path, user, privileged, options, control })));
         }
@@ -416,12 +419,11 @@ impl Server {
                 self.listeners.hand_over(&accept.listener_id, &accept, peer).map(|()| None)
             }
             operation @ (SocketOperation::ConnectHost(_) | SocketOperation::ConnectPath(_)) => {
-                Ok(self.fork()?.is_none().then_some(Job::Connection(operation)))
+                self.fork_for(Job::Connection(operation))
             }
             operation => {
                 let id = self.listeners.admit()?;
-                let pair = self.listener.reserve().and_then(|()| Control::pair());
-                let (ours, control) = pair.map_err(|error| Failure::cannot_start("cannot listen", error))?;
+                let (ours, control) = self.control_pair("cannot listen")?;
                 if self.fork()?.is_none() {
                     return Ok(Some(Job::Listener(NewListener { id, operation, control })));
                 }
@@ -452,9 +454,22 @@ impl Server {
                     output_bytes: *output_bytes,
                     offset: task.offset,
                 };
-                Ok(self.fork()?.is_none().then_some(job))
+                self.fork_for(job)
             }
         }
+    }
+
+    /// Creates the socket to a new child. `what` describes a failure.
+    fn control_pair(&mut self, what: &str) -> Result<(Control, Control), Failure> {
+        // The server keeps its end for long, so that must not use up the reserve.
+        let pair = self.listener.reserve().and_then(|()| Control::pair());
+        pair.map_err(|error| Failure::cannot_start(what, error))
+    }
+
+    /// Returns `job` in the new child, and `None` in the server.
+    fn fork_for(&mut self, job: Job) -> Result<Option<Job>, Failure> {
+        let is_child = self.fork()?.is_none();
+        Ok(is_child.then_some(job))
     }
 
     /// Returns the child's process id, or `None` in the child.

@@ -54,17 +54,21 @@ impl Shutdown {
         shutdown
     }
 
-    /// When [`Self::is_waiting`] must be called next.
+    /// When [`Self::update`] must be called next.
     pub(super) fn next_check(&self) -> Option<Instant> {
         (!self.groups.is_empty()).then(|| Instant::now() + CHECK_INTERVAL)
     }
 
-    /// Whether a signalled process is left. Otherwise this responds to the agent.
-    pub(super) fn is_waiting(&mut self) -> bool {
+    /// Forgets the groups that have become empty, and responds to the agent once all have.
+    pub(super) fn update(&mut self) {
         self.groups.retain(|group| test_kill_process_group(*group).is_ok());
         if self.groups.is_empty() {
             self.release_caller();
         }
+    }
+
+    /// Whether a signalled process was left at the last update.
+    pub(super) fn is_waiting(&self) -> bool {
         !self.groups.is_empty()
     }
 

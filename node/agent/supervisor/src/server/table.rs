@@ -72,7 +72,7 @@ impl Table {
     }
 
     /// Sets the records of the processes that start with the sandbox, and returns their tasks.
-    pub(super) fn recorded(&mut self, config: &Config) -> Vec<v1::StartTask> {
+    pub(super) fn load_records(&mut self, config: &Config) -> Vec<v1::StartTask> {
         self.records = Records::new(config);
         self.records.load()
     }
@@ -87,6 +87,7 @@ impl Table {
             );
             return Err(Failure::new(TunnelFailureKind::Invalid, reason));
         }
+        // Only the two checks below need the newest exits.
         if task.detach || !name.is_empty() {
             self.refresh();
         }
@@ -206,9 +207,8 @@ impl Table {
         self.entries.iter().filter(|entry| entry.process.pid != 0)
     }
 
-    /// The processes that have started and not exited.
-    pub(super) fn running(&mut self) -> impl Iterator<Item = (&v1::Process, Origin)> {
-        self.refresh();
+    /// The processes that had started and not exited at the last [`Self::refresh`].
+    pub(super) fn running(&self) -> impl Iterator<Item = (&v1::Process, Origin)> {
         self.entries.iter().filter_map(|entry| Some((&entry.process, entry.running()?)))
     }
 
@@ -265,6 +265,7 @@ impl Table {
         match origin {
             Some(_) if task.tree => Tree { marker, monitor, origin }.signal(signal),
             Some(origin) => origin.signal(signal),
+            // It has exited, but it had a record, so the signal still has a purpose.
             _ if !matches!(removed, Ok(false)) => {}
             _ => return Err(invalid(format!("cannot signal process {}: it has exited", process.process_id))),
         }
@@ -293,14 +294,14 @@ fn is_valid_name(name: &str) -> bool {
 /// Cuts a command to [`MAX_COMMAND_BYTES`], and marks the cut with an ellipsis.
 fn truncated(command: &[String]) -> Vec<String> {
     let mut kept = Vec::new();
-    let mut room = MAX_COMMAND_BYTES;
+    let mut budget = MAX_COMMAND_BYTES;
     for argument in command {
-        let Some(left) = room.checked_sub(argument.len() + ARGUMENT_OVERHEAD) else {
-            kept.push(format!("{}…", &argument[..argument.floor_char_boundary(room)]));
+        let Some(left) = budget.checked_sub(argument.len() + ARGUMENT_OVERHEAD) else {
+            kept.push(format!("{}…", &argument[..argument.floor_char_boundary(budget)]));
             break;
         };
         kept.push(argument.clone());
-        room = left;
+        budget = left;
     }
     kept
 }

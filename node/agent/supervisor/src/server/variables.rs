@@ -12,10 +12,6 @@ use rustix::net::{SendFlags, send};
 use crate::config::Config;
 
 const PORT: u16 = 49_983;
-/// `1` turns the endpoint on, and `0` turns it off.
-const SWITCH: &str = "SANDKEEPER_SERVE_ENVS";
-/// Without the switch, the endpoint is on for sandboxes with such a name, which E2B's API gives them.
-const NAME_PREFIX: &str = "e2b-";
 /// One more connection closes the oldest.
 const MAX_CONNECTIONS: usize = 32;
 /// A longer request is disconnected.
@@ -23,12 +19,36 @@ const MAX_REQUEST_BYTES: usize = 16 * 1024;
 
 type Envs = BTreeMap<String, String>;
 
+/// Whether a sandbox asks for the endpoint. The option is a variable, so that an image can set it.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Switch {
+    On,
+    Off,
+}
+
+impl Switch {
+    /// This is the only reader of `SANDKEEPER_SERVE_ENVS`: `1` is on, and any other value is off. Without the variable,
+    /// the endpoint is on for the names that E2B's API gives to sandboxes.
+    fn from_envs(envs: &Envs) -> Self {
+        let is_on = match envs.get("SANDKEEPER_SERVE_ENVS") {
+            Some(value) => value == "1",
+            None => envs.get("SANDKEEPER_SANDBOX_NAME").is_some_and(|name| name.starts_with("e2b-")),
+        };
+        if is_on { Self::On } else { Self::Off }
+    }
+}
+
+/// The variables that a warm instance got when it was claimed.
+struct Claim {
+    envs: Envs,
+    /// The environment at that time. A restored copy of a virtual machine has another, to which the claim does not apply.
+    base: Envs,
+}
+
 /// The variables and their endpoint. It never blocks, and needs no timer.
 #[derive(Default)]
 pub(super) struct Variables {
-    /// The environment at the time of the claim, and the claim's variables. A restored copy of a virtual machine has
-    /// another environment, to which they do not apply.
-    claim: Option<(Envs, Envs)>,
+    claim: Option<Claim>,
     listener: Option<TcpListener>,
     /// The listener is left out of one poll after an error, which might otherwise repeat at once.
     is_paused: bool,
@@ -39,12 +59,8 @@ pub(super) struct Variables {
 impl Variables {
     /// Listens if the sandbox asks for it, and stops otherwise. A program that already has the port keeps it.
     pub(super) fn update(&mut self, config: &Config) {
-        let envs = self.current(config);
-        let is_wanted = match envs.get(SWITCH) {
-            Some(value) => value == "1",
-            None => envs.get("SANDKEEPER_SANDBOX_NAME").is_some_and(|name| name.starts_with(NAME_PREFIX)),
-        };
-        if !(is_wanted && config.own_network) {
+        let switch = Switch::from_envs(&self.current(config));
+        if switch == Switch::Off || !config.own_network {
             self.listener = None;
         } else if self.listener.is_none() {
             let bound = TcpListener::bind((Ipv4Addr::LOCALHOST, PORT)).ok();
@@ -55,7 +71,7 @@ impl Variables {
     /// Notes the arrival of a task, with its `claim_envs`.
     pub(super) fn on_task(&mut self, config: &Config, claim_envs: Envs) {
         if !claim_envs.is_empty() {
-            self.claim = Some((config.clone().refreshed().envs, claim_envs));
+            self.claim = Some(Claim { envs: claim_envs, base: config.clone().refreshed().envs });
         }
         // A restore can change the name and the switch too.
         if self.claim.is_some() || config.envs_file.is_some() {
@@ -65,8 +81,8 @@ impl Variables {
 
     fn current(&self, config: &Config) -> Envs {
         let mut envs = config.clone().refreshed().envs;
-        if let Some((_, claimed)) = self.claim.as_ref().filter(|(base, _)| *base == envs) {
-            envs.extend(claimed.clone());
+        if let Some(claim) = self.claim.as_ref().filter(|claim| claim.base == envs) {
+            envs.extend(claim.envs.clone());
         }
         envs
     }
@@ -129,7 +145,9 @@ impl Client {
             self.response = respond(&self.request, envs).into_bytes();
         }
         match send(&self.stream, &self.response, SendFlags::NOSIGNAL) {
-            Ok(count) => drop(self.response.drain(..count)),
+            Ok(count) => {
+                self.response.drain(..count);
+            }
             Err(Errno::AGAIN | Errno::INTR) => {}
             Err(_) => return false,
         }

@@ -9,7 +9,8 @@ use std::path::{Path, PathBuf};
 use rustix::fs::{AtFlags, CWD, Mode, OFlags, StatVfs, Timespec, Timestamps, futimens, utimensat};
 use rustix::io::Errno;
 
-use super::request::Attributes;
+use super::request::{Attributes, Times};
+use crate::rootfs::home_owner::Owner;
 
 /// How many entries of a directory go into one response.
 const ENTRIES_PER_RESPONSE: usize = 100;
@@ -49,8 +50,8 @@ pub(super) fn set_attributes(path: &Path, attributes: Attributes, follow_link: b
         open(path, WRITE, None)?.set_len(size)?;
     }
     match owner {
-        Some((uid, gid)) if is_link => lchown(path, Some(uid), Some(gid))?,
-        Some((uid, gid)) => chown(path, Some(uid), Some(gid))?,
+        Some(Owner { uid, gid }) if is_link => lchown(path, Some(uid), Some(gid))?,
+        Some(Owner { uid, gid }) => chown(path, Some(uid), Some(gid))?,
         None => {}
     }
     if let Some(mode) = mode {
@@ -66,12 +67,12 @@ pub(super) fn set_attributes(path: &Path, attributes: Attributes, follow_link: b
 /// As [`set_attributes`], for an open file.
 pub(super) fn set_open_attributes(file: &File, attributes: Attributes) -> io::Result<()> {
     attributes.size.map_or(Ok(()), |size| file.set_len(size))?;
-    attributes.owner.map_or(Ok(()), |(uid, gid)| fchown(file, Some(uid), Some(gid)))?;
+    attributes.owner.map_or(Ok(()), |Owner { uid, gid }| fchown(file, Some(uid), Some(gid)))?;
     attributes.mode.map_or(Ok(()), |mode| file.set_permissions(Permissions::from_mode(mode)))?;
     Ok(attributes.times.map_or(Ok(()), |times| futimens(file, &timestamps(times)))?)
 }
 
-fn timestamps((accessed, modified): (u32, u32)) -> Timestamps {
+fn timestamps(Times { accessed, modified }: Times) -> Timestamps {
     let time = |seconds: u32| Timespec { tv_sec: seconds.into(), tv_nsec: 0 };
     Timestamps { last_access: time(accessed), last_modification: time(modified) }
 }

@@ -59,7 +59,7 @@ pub(crate) fn serve(input: impl Read, mut output: impl Write, home: &Path) -> io
     Ok(())
 }
 
-enum Open {
+enum OpenHandle {
     File(File),
     Directory(Directory),
 }
@@ -67,25 +67,29 @@ enum Open {
 struct Server<'a> {
     home: &'a Path,
     accounts: Accounts,
-    handles: BTreeMap<Vec<u8>, Open>,
+    handles: BTreeMap<Vec<u8>, OpenHandle>,
     last_handle: u64,
 }
 
 impl Server<'_> {
+    /// An operation without a result converts to the status "Success".
     fn respond(&mut self, request: Request<'_>) -> io::Result<Response> {
         Ok(match request {
             Request::Open { path, flags, attributes } => {
-                self.open(|| files::open(path, flags, attributes.mode).map(Open::File))?
+                self.open(|| files::open(path, flags, attributes.mode).map(OpenHandle::File))?
             }
-            Request::OpenDirectory(path) => self.open(|| Directory::open(path).map(Open::Directory))?,
-            Request::Close(handle) => self.handles.remove(handle).map(drop).ok_or(Errno::BADF)?.into(),
+            Request::OpenDirectory(path) => self.open(|| Directory::open(path).map(OpenHandle::Directory))?,
+            Request::Close(handle) => {
+                self.handles.remove(handle).ok_or(Errno::BADF)?;
+                ().into()
+            }
             Request::Read { handle, offset, length } => {
                 let data = files::read(self.file(handle)?, offset, MAX_DATA_BYTES.min(length as usize))?;
                 if data.is_empty() && length > 0 { Response::end_of_file() } else { Response::Data(data) }
             }
             Request::Write { handle, offset, data } => self.file(handle)?.write_all_at(data, offset)?.into(),
             Request::ReadDirectory(handle) => {
-                let Some(Open::Directory(directory)) = self.handles.get_mut(handle) else {
+                let Some(OpenHandle::Directory(directory)) = self.handles.get_mut(handle) else {
                     return Err(Errno::BADF.into());
                 };
                 let entries = directory.read()?;
@@ -125,7 +129,7 @@ impl Server<'_> {
     }
 
     /// The limit is checked first, because opening a file may truncate it.
-    fn open(&mut self, open: impl FnOnce() -> io::Result<Open>) -> io::Result<Response> {
+    fn open(&mut self, open: impl FnOnce() -> io::Result<OpenHandle>) -> io::Result<Response> {
         if self.handles.len() >= MAX_HANDLES {
             return Err(io::Error::other(format!("{MAX_HANDLES} files are already open; close one first")));
         }
@@ -137,7 +141,7 @@ impl Server<'_> {
 
     fn file(&self, handle: Handle<'_>) -> io::Result<&File> {
         match self.handles.get(handle) {
-            Some(Open::File(file)) => Ok(file),
+            Some(OpenHandle::File(file)) => Ok(file),
             _ => Err(Errno::BADF.into()),
         }
     }

@@ -4,6 +4,8 @@ use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
+use crate::rootfs::home_owner::Owner;
+
 /// The extensions that [`Request::decode`] knows, with their versions.
 pub(super) const EXTENSIONS: [(&str, &str); 8] = [
     ("posix-rename@openssh.com", "1"),
@@ -16,7 +18,7 @@ pub(super) const EXTENSIONS: [(&str, &str); 8] = [
     ("expand-path@openssh.com", "1"),
 ];
 
-/// The flags that tell which attributes are present.
+/// The flags that mark which attributes are present.
 pub(super) mod has {
     pub(in crate::sftp) const SIZE: u32 = 1;
     pub(in crate::sftp) const OWNER: u32 = 2;
@@ -28,11 +30,16 @@ pub(super) mod has {
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Attributes {
     pub(super) size: Option<u64>,
-    /// The user and the group.
-    pub(super) owner: Option<(u32, u32)>,
+    pub(super) owner: Option<Owner>,
     pub(super) mode: Option<u32>,
-    /// The times of access and modification, in Unix seconds.
-    pub(super) times: Option<(u32, u32)>,
+    pub(super) times: Option<Times>,
+}
+
+/// In Unix seconds.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Times {
+    pub(super) accessed: u32,
+    pub(super) modified: u32,
 }
 
 pub(super) type Handle<'a> = &'a [u8];
@@ -136,9 +143,17 @@ impl<'a> Fields<'a> {
         let flags = self.u32()?;
         Some(Attributes {
             size: if flags & has::SIZE == 0 { None } else { Some(self.u64()?) },
-            owner: if flags & has::OWNER == 0 { None } else { Some((self.u32()?, self.u32()?)) },
+            owner: if flags & has::OWNER == 0 {
+                None
+            } else {
+                Some(Owner { uid: self.u32()?, gid: self.u32()? })
+            },
             mode: if flags & has::MODE == 0 { None } else { Some(self.u32()? & 0o7777) },
-            times: if flags & has::TIMES == 0 { None } else { Some((self.u32()?, self.u32()?)) },
+            times: if flags & has::TIMES == 0 {
+                None
+            } else {
+                Some(Times { accessed: self.u32()?, modified: self.u32()? })
+            },
         })
     }
 }

@@ -55,6 +55,7 @@ pub(super) fn run(mut caller: Peer, listener_id: String, bound: Bound, control: 
     let mut relays: Vec<Relay> = Vec::new();
     while listener.is_some() || !relays.is_empty() {
         let mut fds = Vec::new();
+        // A relay has one or two descriptors. This has the index after those of each.
         let mut ends = Vec::new();
         for relay in &relays {
             fds.extend(relay.poll_fds());
@@ -72,7 +73,11 @@ pub(super) fn run(mut caller: Peer, listener_id: String, bound: Bound, control: 
             start = end;
             is_idle || relay.advance()
         });
-        if let Some(ended) = listener.take_if(|listener| !listener.advance(&mut relays)) {
+        let is_over = match &mut listener {
+            Some(listener) => !listener.advance(&mut relays),
+            None => false,
+        };
+        if is_over && let Some(ended) = listener.take() {
             ended.close();
         }
     }

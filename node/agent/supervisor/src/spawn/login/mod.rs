@@ -7,8 +7,8 @@ use std::io::{self, Write};
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use crate::home::{SKELETON, VOLUME};
-use crate::passwd;
+use crate::rootfs::home::{SKELETON, VOLUME};
+use crate::rootfs::passwd;
 use crate::user::{User, read_regular};
 
 /// The files of variables that Debian's sshd reads. The first has precedence.

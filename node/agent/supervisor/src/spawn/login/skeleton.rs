@@ -5,7 +5,7 @@ use std::io;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, symlink};
 use std::path::{Path, PathBuf};
 
-use crate::home::SKELETON_MARKER as MARKER;
+use crate::rootfs::home::SKELETON_MARKER as MARKER;
 
 /// The session waits for the copy. Entries that exceed this total are left out.
 const MAX_BYTES: u64 = 64 << 20;
@@ -22,7 +22,8 @@ pub(super) fn copy_once(skeleton: &Path, home: &Path) -> io::Result<()> {
     while let Some(directory) = directories.pop() {
         // What the user cannot read is left out.
         for entry in fs::read_dir(skeleton.join(&directory)).into_iter().flatten().flatten() {
-            let (name, Ok(found)) = (directory.join(entry.file_name()), entry.metadata()) else { continue };
+            let Ok(found) = entry.metadata() else { continue };
+            let name = directory.join(entry.file_name());
             let Some(left) = budget.checked_sub(found.len().max(MIN_ENTRY_BYTES)) else { continue };
             budget = left;
             let target = home.join(&name);
