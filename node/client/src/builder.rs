@@ -8,13 +8,13 @@ use futures::future::BoxFuture;
 use sandkeeper_proto::v1;
 use sandkeeper_transport::tls::Dialer;
 
-use crate::balancer::{Balancer, PROBE_DEADLINE, Surveyor};
 use crate::client::{Client, Selection};
-use crate::connections::Server;
 use crate::error::ConfigError;
-use crate::metadata::Metadata;
-use crate::multiplex::Multiplexer;
-use crate::tls::{Pem, TlsSettings};
+use crate::transport::balancer::{Balancer, PROBE_DEADLINE, Surveyor};
+use crate::transport::connections::Server;
+use crate::transport::metadata::Metadata;
+use crate::transport::multiplex::Multiplexer;
+use crate::transport::tls::{Identity, Pem, TlsSettings};
 
 /// The default time limit for a call, including retries. It covers an election (under a second) and a restart.
 pub const DEFAULT_DEADLINE: Duration = Duration::from_secs(10);
@@ -95,8 +95,7 @@ impl ClientBuilder {
 
     /// Sets whether commands, file transfers and connections are spread over the cluster's nodes, and whether other calls
     /// leave a slow node. Tasks then also use the members that are not listed, if their addresses are reachable, and if no token
-    /// would go there without TLS. Non-voters
-    /// get the most, and the leader the fewest. It is off by default.
+    /// would go there without TLS. Non-voters get the most, and the leader the fewest. It is off by default.
     pub fn balance(mut self, balances: bool) -> Self {
         self.balances = balances;
         self
@@ -139,14 +138,14 @@ impl ClientBuilder {
     /// Uses TLS, and authenticates with the client certificate and the key in these PEM files.
     pub fn certificate_files(mut self, certificate: impl Into<PathBuf>, key: impl Into<PathBuf>) -> Self {
         self.tls.get_or_insert_default().identity =
-            Some((Pem::File(certificate.into()), Pem::File(key.into())));
+            Some(Identity { certificate: Pem::File(certificate.into()), key: Pem::File(key.into()) });
         self
     }
 
     /// Uses TLS, and authenticates with this client certificate and key.
     pub fn certificate_pem(mut self, certificate: impl Into<String>, key: impl Into<String>) -> Self {
         self.tls.get_or_insert_default().identity =
-            Some((Pem::Text(certificate.into()), Pem::Text(key.into())));
+            Some(Identity { certificate: Pem::Text(certificate.into()), key: Pem::Text(key.into()) });
         self
     }
 
@@ -203,13 +202,13 @@ impl Client {
     /// # Errors
     /// If the address is not `host:port`.
     pub fn on_server(&self, address: &str) -> Result<Self, ConfigError> {
-        Ok(self.only(&self.server_at(address)?).gives_up_at_once())
+        Ok(self.only(&self.server_at(address)?).failing_fast())
     }
 }
 
 impl Surveyor for Client {
     fn status_of(&self, server: &Server) -> BoxFuture<'static, Option<v1::GetStatusResponse>> {
-        let client = self.only(server).gives_up_at_once();
+        let client = self.only(server).failing_fast();
         Box::pin(async move { client.status().await.ok() })
     }
 }

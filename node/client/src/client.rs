@@ -8,13 +8,13 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use crate::balancer::Balancer;
-use crate::connections::Server;
 use crate::error::ConfigError;
-use crate::metadata::Metadata;
-use crate::multiplex::Multiplexer;
-use crate::open_tasks::OpenTasks;
-use crate::resume_turns::ResumeTurns;
+use crate::transport::balancer::Balancer;
+use crate::transport::connections::Server;
+use crate::transport::metadata::Metadata;
+use crate::transport::multiplex::Multiplexer;
+use crate::transport::open_tasks::OpenTasks;
+use crate::transport::resume_turns::ResumeTurns;
 
 /// The default time limit for a call that waits for a checkpoint to be uploaded.
 pub const DEFAULT_UPLOAD_DEADLINE: Duration = Duration::from_mins(30);
@@ -38,8 +38,7 @@ pub struct Client {
     preferred: Arc<AtomicUsize>,
     /// Whether any server has ever responded. After that, refused connections suggest a restart.
     pub(crate) reached: Arc<AtomicBool>,
-    /// The cluster version that was last read, and when.
-    pub(crate) cluster_version: Arc<Mutex<Option<(u64, Instant)>>>,
+    pub(crate) cluster_version: Arc<Mutex<Option<KnownVersion>>>,
     deadline: Duration,
     upload_deadline: Duration,
     pub(crate) selection: Selection,
@@ -52,6 +51,20 @@ pub struct Client {
     pub(crate) open_tasks: OpenTasks,
     /// `None` if every call begins with the preferred server.
     pub(crate) balancer: Option<Arc<Balancer>>,
+}
+
+/// The cluster version that was last read.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct KnownVersion {
+    pub(crate) version: u64,
+    pub(crate) read_at: Instant,
+}
+
+/// How to make a call that may wait for an upload.
+pub(crate) struct UploadPolicy {
+    /// It has the deadline for that call.
+    pub(crate) client: Client,
+    pub(crate) kind: Kind,
 }
 
 /// Whether a call that may have been received can be retried.
@@ -79,9 +92,9 @@ pub(crate) enum Span {
     Stream,
     /// A stream that is slow to open.
     SlowStream,
-    /// Like that, but an attempt has no effect, so it is abandoned if its server stops responding.
+    /// The stream of a new task. An attempt has no effect, so it is abandoned if its server stops responding.
     Task,
-    /// Like that, and each attempt waits for a turn.
+    /// The stream that resumes a task. It is abandoned like [`Self::Task`], and each attempt waits for a turn.
     Resume,
 }
 
@@ -194,13 +207,13 @@ impl Client {
     /// Returns a clone that sends every attempt of every call through `middleware`, for example to trace it. Its
     /// writes are plain calls, unless it also has a [write hook](Self::with_write_hook).
     #[must_use]
-    pub fn with_middleware(&self, middleware: crate::metadata::Middleware) -> Self {
+    pub fn with_middleware(&self, middleware: crate::transport::metadata::Middleware) -> Self {
         Self { metadata: self.metadata.with_middleware(middleware), ..self.clone() }
     }
 
     /// Returns a clone that calls `hook` for each multiplexed write, which bypasses the middleware.
     #[must_use]
-    pub fn with_write_hook(&self, hook: crate::metadata::WriteHook) -> Self {
+    pub fn with_write_hook(&self, hook: crate::transport::metadata::WriteHook) -> Self {
         Self { metadata: self.metadata.with_write_hook(hook), ..self.clone() }
     }
 
@@ -235,12 +248,15 @@ impl Client {
         Self { upload_deadline, ..self.clone() }
     }
 
-    /// Returns the client and the policy for a call that may wait for an upload.
-    pub(crate) fn for_upload(&self, waits: bool) -> (Self, Kind) {
+    /// `waits`: this call does wait for an upload.
+    pub(crate) fn for_upload(&self, waits: bool) -> UploadPolicy {
         if waits {
-            (self.with_deadline(self.deadline.max(self.upload_deadline)), Kind::LONG)
+            UploadPolicy {
+                client: self.with_deadline(self.deadline.max(self.upload_deadline)),
+                kind: Kind::LONG,
+            }
         } else {
-            (self.clone(), Kind::SHORT)
+            UploadPolicy { client: self.clone(), kind: Kind::SHORT }
         }
     }
 
@@ -284,7 +300,7 @@ impl Client {
     }
 
     /// Returns a client that fails immediately if no server accepts a connection.
-    pub(crate) fn gives_up_at_once(self) -> Self {
+    pub(crate) fn failing_fast(self) -> Self {
         Self { unreachable_after: Some(Duration::ZERO), ..self }
     }
 
@@ -296,7 +312,8 @@ impl Client {
         self.servers.len()
     }
 
-    pub(crate) fn first_server(&self) -> usize {
+    /// The server that a new call begins with. Round robin advances, and the balancer may begin a survey.
+    pub(crate) fn pick_first_server(&self) -> usize {
         let preferred = match self.selection {
             Selection::Sticky => self.preferred.load(Ordering::Relaxed) % self.servers.len(),
             Selection::RoundRobin => self.preferred.fetch_add(1, Ordering::Relaxed) % self.servers.len(),

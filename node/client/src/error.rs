@@ -53,10 +53,10 @@ pub enum ClientError {
     #[error("{0}")]
     Refused(Box<Refusal>),
     /// No server was reachable, or no reachable server could serve the request (for example, without a leader).
-    #[error("no control node could serve the request{}", tried(.0))]
+    #[error("no control node could serve the request{}", failures_suffix(.0))]
     Unreachable(Vec<ServerFailure>),
     /// The deadline passed. A mutation may still take effect; retry it with the same request ID.
-    #[error("no response within {}{}{}", seconds(.deadline), named(.request_id.as_deref()), tried(.failures))]
+    #[error("no response within {}{}{}", seconds(.deadline), request_id_suffix(.request_id.as_deref()), failures_suffix(.failures))]
     Deadline {
         /// The call's time limit.
         deadline: Duration,
@@ -112,7 +112,7 @@ impl ClientError {
     }
 
     /// Adds the call's request ID to a deadline error.
-    pub(crate) fn of_request(mut self, id: String) -> Self {
+    pub(crate) fn with_request_id(mut self, id: String) -> Self {
         if let Self::Deadline { request_id, .. } = &mut self {
             *request_id = Some(id);
         }
@@ -165,18 +165,18 @@ impl Refusal {
                 .map(|info| info.metadata.iter().map(|(key, value)| (key.clone(), value.clone())).collect())
                 .unwrap_or_default(),
             violations: details.bad_request().map_or_else(Vec::new, |bad| {
-                let one = |violation: &tonic_types::FieldViolation| FieldViolation {
+                let convert = |violation: &tonic_types::FieldViolation| FieldViolation {
                     field: violation.field.clone(),
                     description: violation.description.clone(),
                 };
-                bad.field_violations.iter().map(one).collect()
+                bad.field_violations.iter().map(convert).collect()
             }),
             retry_after: details.retry_info().and_then(|info| info.retry_delay),
         }
     }
 
     /// A refusal inside of a stream.
-    pub(crate) fn of_stream(server: &str, wire: v1::CallRefusal) -> Self {
+    pub(crate) fn from_stream(server: &str, wire: v1::CallRefusal) -> Self {
         let violation =
             |found: v1::FieldViolation| FieldViolation { field: found.field, description: found.description };
         Self {
@@ -291,11 +291,11 @@ impl fmt::Display for ServerFailure {
     }
 }
 
-fn named(request_id: Option<&str>) -> String {
+fn request_id_suffix(request_id: Option<&str>) -> String {
     request_id.map_or_else(String::new, |id| format!(" (request ID {id})"))
 }
 
-fn tried(failures: &[ServerFailure]) -> String {
+fn failures_suffix(failures: &[ServerFailure]) -> String {
     let mut text = String::new();
     for failure in failures {
         text += if text.is_empty() { "; tried:\n  " } else { "\n  " };

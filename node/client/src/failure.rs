@@ -1,6 +1,7 @@
 //! Classifies a failed attempt: whether another attempt may succeed, and on which server.
 
 use std::error::Error;
+use std::iter;
 use std::time::Duration;
 
 use sandkeeper_proto::status::{reason_of, with_reason};
@@ -27,7 +28,7 @@ pub(crate) enum Failure {
     /// A limit is reached, and the caller must wait this long.
     Throttled(ClientError, Duration),
     /// Another server, or a later attempt, may succeed.
-    Transient { failure: ServerFailure },
+    Transient(ServerFailure),
 }
 
 impl Failure {
@@ -35,7 +36,7 @@ impl Failure {
     pub(crate) fn reached_server(&self) -> bool {
         match self {
             Self::Tls(_) => false,
-            Self::Transient { failure, .. } => failure.kind != ServerFailureKind::NotConnected,
+            Self::Transient(failure) => failure.kind != ServerFailureKind::NotConnected,
             Self::Refused(_) | Self::Elsewhere(_) | Self::Faulty(_) | Self::Throttled(..) => true,
         }
     }
@@ -48,7 +49,7 @@ impl Failure {
             | Self::Faulty(error)
             | Self::Throttled(error, _) => error,
             Self::Tls(refusal) => ClientError::Refused(refusal),
-            Self::Transient { failure } => ClientError::Unreachable(vec![failure]),
+            Self::Transient(failure) => ClientError::Unreachable(vec![failure]),
         }
     }
 
@@ -58,18 +59,18 @@ impl Failure {
     }
 
     pub(crate) fn transient(server: &str, kind: ServerFailureKind, message: String) -> Self {
-        Self::Transient { failure: ServerFailure { server: server.to_owned(), kind, message } }
+        Self::Transient(ServerFailure { server: server.to_owned(), kind, message })
     }
 
     /// Classifies a status as a refusal or a transient failure.
-    pub(crate) fn of(server: &str, status: &Status) -> Self {
+    pub(crate) fn from_status(server: &str, status: &Status) -> Self {
         if let Some(failure) = TlsFailure::find(status) {
             return Self::Tls(Box::new(tls_refusal(server, &failure)));
         }
         // Only local errors have a source. A status from a server has none.
         if let Some(source) = status.source() {
             if find::<ConnectError>(source).is_some() {
-                return Self::transient(server, ServerFailureKind::NotConnected, deepest(source));
+                return Self::transient(server, ServerFailureKind::NotConnected, root_cause(source));
             }
             if find::<TimeoutExpired>(source).is_some() {
                 return Self::transient(
@@ -78,7 +79,7 @@ impl Failure {
                     format!("{NO_RESPONSE} in time"),
                 );
             }
-            return Self::transient(server, ServerFailureKind::Unavailable, deepest(source));
+            return Self::transient(server, ServerFailureKind::Unavailable, root_cause(source));
         }
         let message = if status.message().is_empty() { code_name(status.code()) } else { status.message() };
         let reason = reason_of(status);
@@ -114,6 +115,11 @@ impl Failure {
     }
 }
 
+/// The error for a broken stream that cannot be resumed.
+pub(crate) fn broken(server: &str, status: &Status) -> ClientError {
+    Failure::from_status(server, status).into_error()
+}
+
 /// Whether a RESOURCE_EXHAUSTED error is permanent, or says when to retry.
 pub(crate) fn is_limit(status: &Status) -> bool {
     let reason = reason_of(status);
@@ -144,18 +150,11 @@ fn tls_refusal(server: &str, failure: &TlsFailure) -> Refusal {
 }
 
 fn find<'a, E: Error + 'static>(error: &'a (dyn Error + 'static)) -> Option<&'a E> {
-    let mut next = Some(error);
-    while let Some(error) = next {
-        if let Some(found) = error.downcast_ref::<E>() {
-            return Some(found);
-        }
-        next = error.source();
-    }
-    None
+    iter::successors(Some(error), |&error| error.source()).find_map(|error| error.downcast_ref())
 }
 
 /// The innermost error has the cause ("Connection refused"); the outer ones say only "transport error".
-fn deepest(error: &(dyn Error + 'static)) -> String {
+fn root_cause(error: &(dyn Error + 'static)) -> String {
     let mut last = error;
     while let Some(source) = last.source() {
         last = source;

@@ -14,7 +14,8 @@ use super::{IDLE_TIMEOUT, format_digest};
 use crate::client::{Client, Kind, Span};
 use crate::error::ClientError;
 use crate::failure::Failure;
-use crate::stubs;
+use crate::transport::connections::Served;
+use crate::transport::stubs;
 
 /// How often in a row a stream may break without delivering any data.
 const MAX_RESUMES: usize = 5;
@@ -40,27 +41,31 @@ impl fmt::Debug for BlobDownload {
     }
 }
 
+/// A download whose first message has arrived.
+struct OpenBlob {
+    server: usize,
+    size: u64,
+    stream: Streaming<v1::DownloadBlobResponse>,
+}
+
 impl Client {
     /// Opens a blob. Its digest is verified, unless the request has an offset.
     pub async fn download_blob(&self, request: v1::DownloadBlobRequest) -> Result<BlobDownload, ClientError> {
         self.require_images().await?;
-        let (server, (size, stream)) = self.open_blob(request.clone()).await?;
+        let OpenBlob { server, size, stream } = self.open_blob(request.clone()).await?;
         let hasher = (request.offset == 0).then(|| Context::new(&SHA256));
         Ok(BlobDownload { client: self.for_resuming(), request, size, server, stream, hasher })
     }
 
-    /// Returns the server, the blob's size, and the stream of its data.
-    async fn open_blob(
-        &self,
-        request: v1::DownloadBlobRequest,
-    ) -> Result<(usize, (u64, Streaming<v1::DownloadBlobResponse>)), ClientError> {
+    async fn open_blob(&self, request: v1::DownloadBlobRequest) -> Result<OpenBlob, ClientError> {
         let kind = Kind { span: Span::Stream, ..Kind::SHORT };
-        Box::pin(self.call_at(kind, request, |channel, request| async move {
+        let opening = self.call_at(kind, request, |channel, request| async move {
             let mut stream = stubs::blob(channel).download_blob(request).await?.into_inner();
             let first = stream.message().await?.ok_or_else(ended_early)?;
             Ok(Response::new((first.size_bytes, stream)))
-        }))
-        .await
+        });
+        let Served { server, response: (size, stream) } = Box::pin(opening).await?;
+        Ok(OpenBlob { server, size, stream })
     }
 }
 
@@ -117,8 +122,8 @@ impl BlobDownload {
             let address = &self.client.server(self.server).address;
             let failure = match timeout(IDLE_TIMEOUT, self.stream.message()).await {
                 Ok(Ok(Some(message))) => return Ok(message.data),
-                Ok(Ok(None)) => Failure::of(address, &ended_early()),
-                Ok(Err(status)) => Failure::of(address, &status),
+                Ok(Ok(None)) => Failure::from_status(address, &ended_early()),
+                Ok(Err(status)) => Failure::from_status(address, &status),
                 Err(_) => Failure::timed_out(address, IDLE_TIMEOUT),
             };
             // A broken stream has many codes, so even a refusal is retried. One that is final recurs on opening.
@@ -127,7 +132,9 @@ impl BlobDownload {
             }
             resumes += 1;
             self.client.prefer(self.server + 1);
-            (self.server, (_, self.stream)) = self.client.open_blob(self.request.clone()).await?;
+            let reopened = self.client.open_blob(self.request.clone()).await?;
+            self.server = reopened.server;
+            self.stream = reopened.stream;
         }
     }
 

@@ -187,11 +187,13 @@ fn packs(mut group: Vec<Input<'_>>) -> Vec<Vec<Input<'_>>> {
     let mut packs = Vec::<Vec<_>>::new();
     let mut size = 0;
     for input in group {
-        size += input.0.len();
+        let (content, _) = &input;
+        let length = content.len();
+        size += length;
         match packs.last_mut() {
             Some(pack) if size <= PACK_BYTES => pack.push(input),
             _ => {
-                size = input.0.len();
+                size = length;
                 packs.push(vec![input]);
             }
         }

@@ -4,7 +4,6 @@ mod download;
 mod job_data;
 mod upload;
 
-use std::fmt::Write as _;
 use std::time::Duration;
 
 use aws_lc_rs::digest::{Digest, SHA256, digest};
@@ -15,7 +14,7 @@ use crate::client::Client;
 
 /// An attempt fails if no data moves for this long.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
-/// The shortest time for which an interrupted transfer looks for a server. It covers a brief loss of the quorum.
+/// The shortest time for which an interrupted transfer tries to reach a server. It covers a brief loss of the quorum.
 const RESUME_DEADLINE: Duration = Duration::from_secs(60);
 
 impl Client {
@@ -31,8 +30,5 @@ pub fn blob_digest(data: &[u8]) -> String {
 }
 
 fn format_digest(hash: Digest) -> String {
-    hash.as_ref().iter().fold("sha256:".to_owned(), |mut text, byte| {
-        let _ = write!(text, "{byte:02x}");
-        text
-    })
+    format!("sha256:{}", hex::encode(hash))
 }

@@ -12,11 +12,11 @@ use tokio::time::{Instant, timeout};
 use tokio_stream::wrappers::ReceiverStream;
 
 use super::IDLE_TIMEOUT;
-use crate::attempts::{Attempts, SHORTEST_TRY};
 use crate::client::{Client, Retry};
 use crate::error::ClientError;
 use crate::failure::Failure;
-use crate::stubs;
+use crate::retry::attempts::{Attempts, SHORTEST_ATTEMPT};
+use crate::transport::stubs;
 
 /// The most data in one message.
 const CHUNK_BYTES: usize = 256 * 1024;
@@ -93,7 +93,8 @@ impl Client {
             if was_read {
                 let Some(reopened) = reopen() else { return Err(failure.into_error().into()) };
                 source = reopened;
-                if restarts == 0 || (began.elapsed() >= SHORTEST_TRY && restarts < MAX_RESTARTS) {
+                // The deadline is for finding a server, so the time of a transfer must not use it up.
+                if restarts == 0 || (began.elapsed() >= SHORTEST_ATTEMPT && restarts < MAX_RESTARTS) {
                     restarts += 1;
                     let server = attempts.server;
                     attempts = Attempts::new(&resuming);
@@ -113,11 +114,11 @@ impl Client {
         was_read: &mut bool,
     ) -> io::Result<Result<v1::Blob, Failure>> {
         let server = self.server(server);
-        let (channel, connection) = server.connections.reusable();
+        let connection = server.connections.reusable();
         let (sender, receiver) = mpsc::channel(1);
         // This fills the queue, so the source stays unread until there is a connection.
         let _ = sender.try_send(v1::UploadBlobRequest { start: Some(start), ..Default::default() });
-        let mut stub = stubs::blob(self.metadata.attach(channel));
+        let mut stub = stubs::blob(self.metadata.attach(connection.channel()));
         let mut call = Box::pin(stub.upload_blob(ReceiverStream::new(receiver)));
         let response = tokio::select! {
             response = &mut call => Ok(response),
@@ -131,7 +132,7 @@ impl Client {
                 connection.release();
                 Ok(response.into_inner().blob.unwrap_or_default())
             }
-            Ok(Err(status)) => Err(Failure::of(&server.address, &status)),
+            Ok(Err(status)) => Err(Failure::from_status(&server.address, &status)),
             Err(waited) => Err(Failure::timed_out(&server.address, waited)),
         })
     }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use sandkeeper_proto::v1;
 
-use super::with_request_id;
+use super::ensure_request_id;
 use crate::client::{Client, Kind, Retry};
 use crate::error::ClientError;
 
@@ -25,9 +25,9 @@ impl Client {
         }
         self.check_spec(request.sandbox.as_ref()).await?;
         self.check_spec(request.template_spec.as_ref()).await?;
-        let id = with_request_id(&mut request.r#ref.get_or_insert_default().build_id);
+        let id = ensure_request_id(&mut request.r#ref.get_or_insert_default().build_id);
         let kind = Kind { retry: Retry::SameId, ..Kind::SHORT };
-        self.unary(kind, &request).await.map_err(|error| error.of_request(id))
+        self.unary(kind, &request).await.map_err(|error| error.with_request_id(id))
     }
 
     /// Returns one build.

@@ -3,9 +3,10 @@
 use sandkeeper_proto::v1;
 
 use super::access::IDEMPOTENT;
-use crate::backup::BackupStream;
 use crate::client::{Client, Kind, Selection};
 use crate::error::ClientError;
+use crate::streams::backup::BackupStream;
+use crate::transport::connections::Served;
 use crate::versions::{BACKUP_SCHEDULE, PROTECTION};
 
 impl Client {
@@ -59,9 +60,10 @@ impl Client {
     /// Streams a backup that contains every write acknowledged before this call. The deadline applies to opening the
     /// stream, which includes taking a snapshot.
     pub async fn backup(&self) -> Result<BackupStream, ClientError> {
-        let (server, (first, stream)) = self
+        let Served { server, response: (first, stream) } = self
             .call_at(Kind::SLOW_STREAM, v1::BackupRequest {}, |channel, request| async move {
-                let mut stream = crate::stubs::cluster(channel).backup(request).await?.into_inner();
+                let mut stream =
+                    crate::transport::stubs::cluster(channel).backup(request).await?.into_inner();
                 Ok(tonic::Response::new((stream.message().await?, stream)))
             })
             .await?;

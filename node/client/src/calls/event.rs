@@ -1,11 +1,11 @@
-//! `EventService`. The watch itself is in `watch.rs`.
+//! `EventService`. The watch itself is in `streams/watch.rs`.
 
 use sandkeeper_proto::v1;
 use uuid::Uuid;
 
 use crate::client::{Client, Kind};
 use crate::error::ClientError;
-use crate::watch::Watch;
+use crate::streams::watch::Watch;
 
 impl Client {
     /// Lists the events of a sandbox, an agent or a namespace, oldest first.

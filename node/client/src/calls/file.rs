@@ -1,4 +1,4 @@
-//! `FileService`. Its open-ended streams are in `files.rs`.
+//! `FileService`. Its open-ended streams are in `workload/files.rs`.
 
 use prost::Message as _;
 use sandkeeper_proto::rpc::Unary;
@@ -7,8 +7,8 @@ use sandkeeper_proto::v1::file_operation::Operation;
 
 use crate::client::{Client, Kind};
 use crate::error::ClientError;
-use crate::stubs;
 use crate::task::file_task;
+use crate::transport::stubs;
 
 /// The most that one list collects. A sandbox is not trusted to keep to its own limit.
 const MAX_LIST_ENTRIES: usize = 100_000;

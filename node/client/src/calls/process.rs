@@ -1,4 +1,4 @@
-//! `ProcessService`, and the statistics and activity of a sandbox. [`Client::attach_process`] is in `exec.rs`.
+//! `ProcessService`, and the statistics and activity of a sandbox. [`Client::attach_process`] is in `workload/exec.rs`.
 
 use sandkeeper_proto::v1;
 use sandkeeper_proto::v1::exec_task::Task;

@@ -5,19 +5,20 @@ use sandkeeper_proto::v1;
 use tonic::{Request, Response, Status};
 
 use super::change;
-use crate::client::{Client, Kind};
+use crate::client::{Client, Kind, UploadPolicy};
 use crate::error::ClientError;
 use crate::failure::upgrade_required;
-use crate::logs::LogStream;
-use crate::metadata::Transport;
+use crate::streams::logs::LogStream;
+use crate::transport::connections::Served;
+use crate::transport::metadata::Transport;
 
 /// How often a list is started before the call fails.
-const LISTS: usize = 3;
+const MAX_LIST_ATTEMPTS: usize = 3;
 
 /// Where a list failed.
-enum Broken {
-    First(ClientError),
-    Later(ClientError),
+enum ListError {
+    FirstPage(ClientError),
+    LaterPage(ClientError),
 }
 
 impl Client {
@@ -44,7 +45,7 @@ impl Client {
         })
     }
 
-    /// Creates all of the sandboxes or none. To create many independently, use [`Client::create_stream`].
+    /// Creates all of the sandboxes or none. To create many independently, call [`Client::create`] concurrently.
     pub async fn batch_create(
         &self,
         request: v1::BatchCreateSandboxesRequest,
@@ -78,32 +79,32 @@ impl Client {
         &self,
         request: v1::ListSandboxesRequest,
     ) -> Result<v1::ListSandboxesResponse, ClientError> {
-        for _ in 1..LISTS {
+        for _ in 1..MAX_LIST_ATTEMPTS {
             match self.list_once(request.clone()).await {
                 // The node lost the state that the first page was read from, so start over.
-                Err(Broken::Later(error)) => {
+                Err(ListError::LaterPage(error)) => {
                     tracing::debug!(%error, "listing failed between two pages, starting over")
                 }
-                Err(Broken::First(error)) => return Err(error),
+                Err(ListError::FirstPage(error)) => return Err(error),
                 Ok(all) => return Ok(all),
             }
         }
-        self.list_once(request).await.map_err(|broken| match broken {
-            Broken::First(error) | Broken::Later(error) => error,
+        self.list_once(request).await.map_err(|error| match error {
+            ListError::FirstPage(error) | ListError::LaterPage(error) => error,
         })
     }
 
     async fn list_once(
         &self,
         mut request: v1::ListSandboxesRequest,
-    ) -> Result<v1::ListSandboxesResponse, Broken> {
-        let (server, mut all) =
-            self.call_at(Kind::SHORT, request.clone(), list_page).await.map_err(Broken::First)?;
+    ) -> Result<v1::ListSandboxesResponse, ListError> {
+        let Served { server, response: mut all } =
+            self.call_at(Kind::SHORT, request.clone(), list_page).await.map_err(ListError::FirstPage)?;
         // Stay on the node that holds the view. Others would fetch each page from it, or fail in release 0.1.0.
-        let there = self.only(self.server(server)).gives_up_at_once();
+        let same_node = self.only(self.server(server)).failing_fast();
         while !all.next_page_token.is_empty() {
             request.page_token = std::mem::take(&mut all.next_page_token);
-            let page = there.list(request.clone()).await.map_err(Broken::Later)?;
+            let page = same_node.list(request.clone()).await.map_err(ListError::LaterPage)?;
             all.sandboxes.extend(page.sandboxes);
             all.next_page_token = page.next_page_token;
         }
@@ -122,7 +123,7 @@ impl Client {
             return Ok(unchanged);
         }
         // A new image may have to be pulled.
-        let (client, kind) = self.for_upload(!request.image.is_empty());
+        let UploadPolicy { client, kind } = self.for_upload(!request.image.is_empty());
         let kind = if super::version::changes_egress(&request) { Kind::LONG } else { kind };
         change!(client, kind, request)
     }
@@ -144,7 +145,7 @@ impl Client {
         if request.keep_files {
             self.require_version(crate::versions::KEPT_FILES, "a stop that keeps all files").await?;
         }
-        let (client, kind) = self.for_upload(request.keep_files);
+        let UploadPolicy { client, kind } = self.for_upload(request.keep_files);
         change!(client, kind, request)
     }
 
@@ -191,7 +192,8 @@ impl Client {
         if request.files_only {
             self.require_version(crate::versions::RESIZES_AND_COMMITS, "a fork of only the files").await?;
         }
-        let (client, kind) = self.for_upload(!request.from_last_checkpoint || request.files_only);
+        let UploadPolicy { client, kind } =
+            self.for_upload(!request.from_last_checkpoint || request.files_only);
         change!(client, kind, request)
     }
 
@@ -233,7 +235,7 @@ async fn list_page(
     request: Request<v1::ListSandboxesRequest>,
 ) -> Result<Response<v1::ListSandboxesResponse>, Status> {
     let selector = request.get_ref().selector.clone();
-    let page = crate::stubs::sandbox(channel).list_sandboxes(request).await?;
+    let page = crate::transport::stubs::sandbox(channel).list_sandboxes(request).await?;
     if page.get_ref().selector != selector {
         return Err(upgrade_required("this control node supports only KEY=VALUE selectors; upgrade it"));
     }

@@ -1,8 +1,9 @@
 //! Converts the TTL of an update for a cluster that takes only an expiry time.
 
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::Duration;
 
 use sandkeeper_proto::v1;
+use sandkeeper_system::unix_time;
 
 use crate::client::Client;
 use crate::error::ClientError;
@@ -29,7 +30,7 @@ impl Client {
         mask.paths.retain(|path| path != "ttl");
         update.ttl = None;
         update.ttl_mode = 0;
-        let end = UNIX_EPOCH.elapsed().unwrap_or_default().saturating_add(ttl);
+        let end = unix_time::now().saturating_add(ttl);
         update.expire_time = i64::try_from(end.as_nanos()).unwrap_or(i64::MAX);
         if mode != v1::TtlMode::Unspecified {
             let found =

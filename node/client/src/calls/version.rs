@@ -9,9 +9,10 @@ use sandkeeper_proto::v1::exec_task::Task;
 use sandkeeper_proto::{Reason, v1};
 use tokio::time::{Instant, sleep};
 
-use crate::client::{Client, Kind};
+use crate::client::{Client, Kind, KnownVersion};
 use crate::error::{ClientError, ServerFailure, ServerFailureKind};
 use crate::failure::upgrade_required;
+use crate::transport::connections::Served;
 use crate::versions::{
     BOXES, EGRESS_NAMES, EXPIRY_POLICIES, QUEUE_TIMEOUTS, RUNTIME_CLASSES, SECURITY, TASKS, TEMPLATES,
     VOLUMES,
@@ -79,6 +80,7 @@ impl Client {
             "" => field.to_owned(),
             name => format!("cannot create {name}: {field}"),
         };
+        // Secrets are refused with another code than the other fields; see `versions`.
         if !spec.secret_envs.is_empty()
             && let Some(old) = self.outdated(SECURITY).await?
         {
@@ -103,6 +105,7 @@ impl Client {
         ];
         let options = spec.options.iter().flat_map(|options| options.versions());
         let used = options.chain(fields).filter(|(_, _, is_set)| *is_set);
+        // The newest field decides. `min_by_key` returns the first of equal ones, and `max_by_key` would return the last.
         let Some((version, field, _)) = used.min_by_key(|(version, ..)| Reverse(*version)) else {
             return Ok(());
         };
@@ -159,7 +162,7 @@ impl Client {
     /// Returns `None` if the cluster has at least the version `needed`.
     async fn outdated(&self, needed: u64) -> Result<Option<Outdated>, ClientError> {
         let known = *self.cluster_version.lock();
-        if known.is_some_and(|(version, read)| version >= needed && read.elapsed() < VERSION_LIFETIME) {
+        if known.is_some_and(|known| known.version >= needed && known.read_at.elapsed() < VERSION_LIFETIME) {
             return Ok(None);
         }
         // Boxing keeps this rare path out of every caller's future.
@@ -171,13 +174,13 @@ impl Client {
         let mut current_revision = None;
         loop {
             let asked = self.call_at(Kind::SHORT, v1::GetStatusRequest {}, |channel, request| async move {
-                crate::stubs::cluster(channel).get_status(request).await
+                crate::transport::stubs::cluster(channel).get_status(request).await
             });
-            let (server, status) = asked.await?;
+            let Served { server, response: status } = asked.await?;
             let server = self.server(server).address.clone();
             let version = status.cluster_version;
             if version >= needed {
-                *self.cluster_version.lock() = Some((version, Instant::now()));
+                *self.cluster_version.lock() = Some(KnownVersion { version, read_at: Instant::now() });
                 return Ok(None);
             }
             // A lower version counts only from a node that has caught up with a linearizable read.

@@ -3,9 +3,10 @@
 use sandkeeper_proto::v1;
 
 use super::change;
-use crate::client::{Client, Kind};
+use crate::client::{Client, Kind, UploadPolicy};
 use crate::error::ClientError;
-use crate::volume_results::VolumeResultStream;
+use crate::streams::volume_results::VolumeResultStream;
+use crate::transport::connections::Served;
 
 impl Client {
     /// Creates a named volume, empty or from a snapshot.
@@ -69,7 +70,7 @@ impl Client {
         &self,
         request: v1::CheckpointVolumeRequest,
     ) -> Result<v1::CheckpointVolumeResponse, ClientError> {
-        let (client, kind) = self.for_upload(!request.no_wait);
+        let UploadPolicy { client, kind } = self.for_upload(!request.no_wait);
         client.unary(kind, &request).await
     }
 
@@ -87,7 +88,7 @@ impl Client {
         &self,
         request: v1::CreateVolumeSnapshotRequest,
     ) -> Result<v1::CreateVolumeSnapshotResponse, ClientError> {
-        let (client, kind) = self.for_upload(!request.from_last_checkpoint);
+        let UploadPolicy { client, kind } = self.for_upload(!request.from_last_checkpoint);
         client.unary(kind, &request).await
     }
 
@@ -133,9 +134,9 @@ impl Client {
         &self,
         request: v1::VerifyVolumesRequest,
     ) -> Result<VolumeResultStream, ClientError> {
-        let (server, stream) = self
+        let Served { server, response: stream } = self
             .call_at(Kind::SLOW_STREAM, request, |channel, request| async move {
-                crate::stubs::volume(channel).verify_volumes(request).await
+                crate::transport::stubs::volume(channel).verify_volumes(request).await
             })
             .await?;
         Ok(VolumeResultStream::new(self.server(server).address.clone(), stream))
@@ -144,9 +145,9 @@ impl Client {
     /// Copies the checkpoints and blobs that a restored cluster still reads from another cluster's objects. The deadline applies
     /// to opening the stream.
     pub async fn adopt_volumes(&self) -> Result<VolumeResultStream, ClientError> {
-        let (server, stream) = self
+        let Served { server, response: stream } = self
             .call_at(Kind::SLOW_STREAM, v1::AdoptVolumesRequest {}, |channel, request| async move {
-                crate::stubs::volume(channel).adopt_volumes(request).await
+                crate::transport::stubs::volume(channel).adopt_volumes(request).await
             })
             .await?;
         Ok(VolumeResultStream::new(self.server(server).address.clone(), stream))

@@ -8,21 +8,21 @@ use tokio::time::timeout;
 use tonic::{Code, Request, Status};
 use tonic_types::StatusExt as _;
 
-use crate::attempts::Attempts;
+use super::attempts::Attempts;
 use crate::client::{Client, Kind, LONGEST_TIMEOUT, Retry, Selection, Span};
-use crate::connections::Reusable;
 use crate::error::ClientError;
 use crate::failure::Failure;
-use crate::metadata::Transport;
-use crate::stubs;
+use crate::transport::connections::{Lease, Reusable};
+use crate::transport::metadata::Transport;
+use crate::transport::stubs;
 
 /// How long the attempt of a task waits before it first probes its server, and at most between probes.
-const FIRST_PROBE: Duration = Duration::from_millis(500);
-const LAST_PROBE: Duration = Duration::from_secs(8);
+const FIRST_PROBE_INTERVAL: Duration = Duration::from_millis(500);
+const MAX_PROBE_INTERVAL: Duration = Duration::from_secs(8);
 /// The timeout of such a probe. It doubles with each failure, because all servers may merely be slow.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How often a call without effects is repeated after its tunnel broke. The sandbox itself may be the cause.
-const BROKEN_REPEATS: u32 = 3;
+const MAX_REPEATS: u32 = 3;
 
 /// One attempt of a call, on one server.
 pub(crate) struct Attempt<'a> {
@@ -59,15 +59,17 @@ impl Client {
         Fut: Future<Output = Result<T, Status>>,
     {
         // A hung server would use up the deadline of a long attempt, and might start the task later.
-        let probes = matches!(kind.span, Span::Long | Span::SlowStream)
+        let probes_first = matches!(kind.span, Span::Long | Span::SlowStream)
             && self.server_count() > 1
             && self.selection == Selection::Sticky;
         let mut attempts = Attempts::through_agent(self);
-        let is_watched = matches!(kind.span, Span::Task | Span::Resume) && self.server_count() > 1;
+        // An attempt of a task has no effect yet, so it can be abandoned as soon as its server stops responding.
+        let probes_meanwhile = matches!(kind.span, Span::Task | Span::Resume) && self.server_count() > 1;
         let mut probe_timeout = PROBE_TIMEOUT;
-        let mut repeats = if kind.retry == Retry::Always { BROKEN_REPEATS } else { 0 };
+        let mut repeats_left = if kind.retry == Retry::Always { MAX_REPEATS } else { 0 };
         let mut is_first = true;
         loop {
+            // After a failover all tasks resume at once, so each waits for a turn.
             let turn = match kind.span {
                 Span::Resume => timeout(attempts.budget(kind.span), self.resume_turns.take()).await.ok(),
                 _ => None,
@@ -76,35 +78,37 @@ impl Client {
                 return Err(attempts.give_up());
             }
             // The resumes before this one may have found that its server is down.
-            if std::mem::take(&mut is_first) && turn.is_some() && self.selection == Selection::Sticky {
-                attempts.server = self.first_server();
+            if is_first && turn.is_some() && self.selection == Selection::Sticky {
+                attempts.server = self.pick_first_server();
             }
+            is_first = false;
             let server = self.server(attempts.server);
-            let (channel, connection, _slot) = if kind.span.is_stream() {
-                let (channel, connection) = server.connections.reusable();
-                (channel, Some(connection), None)
+            let connection = if kind.span.is_stream() { Some(server.connections.reusable()) } else { None };
+            let (channel, _slot) = if let Some(connection) = &connection {
+                (connection.channel(), None)
             } else {
-                let (channel, slot) = server.connections.take();
-                (channel, None, Some(slot))
+                let Lease { channel, slot } = server.connections.lease();
+                (channel, Some(slot))
             };
             let server = server.address.as_str();
             let transport = self.metadata.attach(channel);
-            if probes
-                && let Some(failure) = probe(server, transport.clone(), attempts.budget(Span::Short)).await
-            {
-                attempts.failed(failure, Retry::Always).await?;
-                continue;
+            if probes_first {
+                let probed = probe(server, transport.clone(), attempts.budget(Span::Short)).await;
+                if let Some(failure) = probed {
+                    attempts.failed(failure, Retry::Always).await?;
+                    continue;
+                }
             }
             let budget = attempts.budget(kind.span);
             let attempt = Attempt { server, connection, transport: transport.clone(), budget };
-            let paced = match turn {
+            let sending = match turn {
                 Some(turn) => Either::Left(turn.run(Box::pin(send(attempt)))),
                 None => Either::Right(send(attempt)),
             };
             let sent = tokio::select! {
                 biased;
-                sent = timeout(budget, paced) => sent,
-                failure = until_silent(server, transport, probe_timeout), if is_watched => {
+                sent = timeout(budget, sending) => sent,
+                failure = until_silent(server, transport, probe_timeout), if probes_meanwhile => {
                     probe_timeout = probe_timeout.saturating_mul(2);
                     attempts.failed(failure, Retry::Always).await?;
                     continue;
@@ -115,14 +119,17 @@ impl Client {
                     self.prefer(attempts.server);
                     return Ok(response);
                 }
-                Ok(Err(status)) if is_declined(&status) => (Failure::of(server, &status), Retry::Always),
-                Ok(Err(status))
-                    if repeats > 0 && sandkeeper_proto::status::reason_of(&status) == Reason::ExecBroken =>
-                {
-                    repeats -= 1;
-                    (Failure::of(server, &Status::unavailable(status.message())), kind.retry)
+                Ok(Err(status)) if is_declined(&status) => {
+                    (Failure::from_status(server, &status), Retry::Always)
                 }
-                Ok(Err(status)) => (Failure::of(server, &status), kind.retry),
+                Ok(Err(status))
+                    if repeats_left > 0
+                        && sandkeeper_proto::status::reason_of(&status) == Reason::ExecBroken =>
+                {
+                    repeats_left -= 1;
+                    (Failure::from_status(server, &Status::unavailable(status.message())), kind.retry)
+                }
+                Ok(Err(status)) => (Failure::from_status(server, &status), kind.retry),
                 Err(_) => (Failure::timed_out(server, budget), kind.retry),
             };
             attempts.failed(failure, retry).await?;
@@ -132,10 +139,10 @@ impl Client {
 
 /// Probes a server until that fails.
 async fn until_silent(server: &str, transport: Transport, budget: Duration) -> Failure {
-    let mut pause = FIRST_PROBE;
+    let mut pause = FIRST_PROBE_INTERVAL;
     loop {
         tokio::time::sleep(pause).await;
-        pause = LAST_PROBE.min(2 * pause);
+        pause = MAX_PROBE_INTERVAL.min(2 * pause);
         if let Some(failure) = Box::pin(probe(server, transport.clone(), budget)).await {
             return failure;
         }
@@ -146,9 +153,8 @@ async fn until_silent(server: &str, transport: Transport, budget: Duration) -> F
 async fn probe(server: &str, transport: Transport, budget: Duration) -> Option<Failure> {
     match timeout(budget, stubs::cluster(transport).get_status(v1::GetStatusRequest {})).await {
         Ok(Ok(_)) => None,
-        Ok(Err(status)) => {
-            Some(Failure::of(server, &status)).filter(|failure| matches!(failure, Failure::Transient { .. }))
-        }
+        Ok(Err(status)) => Some(Failure::from_status(server, &status))
+            .filter(|failure| matches!(failure, Failure::Transient(_))),
         Err(_) => Some(Failure::timed_out(server, budget)),
     }
 }

@@ -11,7 +11,8 @@ use tonic::{Request, Response, Status};
 use crate::client::{Client, Kind, LONGEST_TIMEOUT, Retry, Span};
 use crate::error::{ClientError, ServerFailure, ServerFailureKind};
 use crate::failure::Failure;
-use crate::metadata::Transport;
+use crate::transport::connections::{Lease, Served};
+use crate::transport::metadata::Transport;
 
 /// The pause after the first round over all servers; it doubles each round. It is short because an election takes a
 /// few hundred milliseconds, and the rest of the pause adds to the caller's latency.
@@ -20,9 +21,9 @@ const BACKOFF_MIN: Duration = Duration::from_millis(10);
 /// a long outage.
 const BACKOFF_MAX: Duration = Duration::from_millis(125);
 /// An attempt of a short call gets a third of the deadline, leaving the rest for other servers if one hangs.
-pub(crate) const SHARE_OF_ONE_TRY: u32 = 3;
+pub(crate) const ATTEMPTS_PER_DEADLINE: u32 = 3;
 /// The minimum time for an attempt, deadline permitting, because an fsync on a busy disk is slow.
-pub(crate) const SHORTEST_TRY: Duration = Duration::from_secs(1);
+pub(crate) const SHORTEST_ATTEMPT: Duration = Duration::from_secs(1);
 
 impl Client {
     /// Sends `request` until it gets a response, is refused, or its deadline passes.
@@ -37,7 +38,7 @@ impl Client {
         F: Fn(Transport, Request<Req>) -> Fut,
         Fut: Future<Output = Result<Response<Resp>, Status>>,
     {
-        self.call_at(kind, request, send).await.map(|(_, answer)| answer)
+        self.call_at(kind, request, send).await.map(|served| served.response)
     }
 
     /// Like [`Self::call`], and also returns which server responded.
@@ -46,7 +47,7 @@ impl Client {
         kind: Kind,
         request: Req,
         send: F,
-    ) -> Result<(usize, Resp), ClientError>
+    ) -> Result<Served<Resp>, ClientError>
     where
         Req: Clone,
         F: Fn(Transport, Request<Req>) -> Fut,
@@ -62,7 +63,7 @@ impl Client {
         kind: Kind,
         request: Req,
         send: F,
-    ) -> Result<(usize, Resp), ClientError>
+    ) -> Result<Served<Resp>, ClientError>
     where
         Req: Clone,
         F: Fn(Transport, Request<Req>) -> Fut,
@@ -80,16 +81,16 @@ impl Client {
             let (channel, _slot) = if kind.span.is_stream() {
                 (server.connections.dedicated(), None)
             } else {
-                let (channel, place) = server.connections.take();
-                (channel, Some(place))
+                let Lease { channel, slot } = server.connections.lease();
+                (channel, Some(slot))
             };
             let failure = match timeout(budget, send(self.metadata.attach(channel), message)).await {
-                Ok(Ok(answer)) => {
+                Ok(Ok(response)) => {
                     self.prefer(attempts.server);
                     self.reached.store(true, Ordering::Relaxed);
-                    return Ok((attempts.server, answer.into_inner()));
+                    return Ok(Served { server: attempts.server, response: response.into_inner() });
                 }
-                Ok(Err(status)) => Failure::of(&server.address, &status),
+                Ok(Err(status)) => Failure::from_status(&server.address, &status),
                 Err(_) => Failure::timed_out(&server.address, budget),
             };
             attempts.failed(failure, kind.retry).await?;
@@ -117,9 +118,9 @@ pub(crate) struct Attempts<'a> {
     /// The servers whose last attempt failed because of the TLS settings, with the errors.
     misconfigured: Vec<(usize, ClientError)>,
     /// Whether some server may have executed the request.
-    sent: bool,
+    maybe_executed: bool,
     /// When this call last reached a server.
-    connected: Option<Instant>,
+    last_reached: Option<Instant>,
     /// Whether to keep trying while no server has a session with the agent.
     awaits_agent: bool,
 }
@@ -132,7 +133,7 @@ impl<'a> Attempts<'a> {
             .with_jitter()
             .without_max_times()
             .build();
-        let server = client.first_server();
+        let server = client.pick_first_server();
         Self {
             client,
             began: Instant::now(),
@@ -143,8 +144,8 @@ impl<'a> Attempts<'a> {
             refusal: None,
             throttled: None,
             misconfigured: Vec::new(),
-            sent: false,
-            connected: client.reached.load(Ordering::Relaxed).then(Instant::now),
+            maybe_executed: false,
+            last_reached: client.reached.load(Ordering::Relaxed).then(Instant::now),
             awaits_agent: false,
         }
     }
@@ -161,17 +162,17 @@ impl<'a> Attempts<'a> {
         self.server = server;
     }
 
-    fn left(&self) -> Duration {
+    fn time_left(&self) -> Duration {
         self.client.deadline().saturating_sub(self.began.elapsed())
     }
 
-    /// The time that the next try may take.
+    /// The time that the next attempt may take.
     pub(crate) fn budget(&self, span: Span) -> Duration {
-        let left = self.left();
+        let left = self.time_left();
         match span {
             Span::Long | Span::SlowStream | Span::Task | Span::Resume => left,
             Span::Short | Span::Stream => {
-                left.min(SHORTEST_TRY.max(self.client.deadline() / SHARE_OF_ONE_TRY))
+                left.min(SHORTEST_ATTEMPT.max(self.client.deadline() / ATTEMPTS_PER_DEADLINE))
             }
         }
     }
@@ -179,7 +180,7 @@ impl<'a> Attempts<'a> {
     /// Records a failure and waits until the next attempt is due, or returns the final error.
     pub(crate) async fn failed(&mut self, failure: Failure, retry: Retry) -> Result<(), ClientError> {
         if failure.reached_server() {
-            self.connected = Some(Instant::now());
+            self.last_reached = Some(Instant::now());
         }
         self.misconfigured.retain(|(server, _)| *server != self.server);
         self.throttled = None;
@@ -204,16 +205,16 @@ impl<'a> Attempts<'a> {
                 tracing::debug!(server = %refusal.server, error = %refusal.message, "TLS failed");
                 let server = refusal.server.clone();
                 let message = refusal.message.clone();
-                self.note(ServerFailure { server, kind: ServerFailureKind::NotConnected, message });
+                self.record(ServerFailure { server, kind: ServerFailureKind::NotConnected, message });
                 self.misconfigured.push((self.server, ClientError::Refused(refusal)));
                 None
             }
-            Failure::Transient { failure } => {
+            Failure::Transient(failure) => {
                 let ServerFailure { server, kind, message } = &failure;
                 tracing::debug!(%server, ?kind, error = %message, "attempt failed");
                 let sent = *kind != ServerFailureKind::NotConnected;
-                self.note(failure);
-                self.sent |= sent && retry == Retry::SameId;
+                self.record(failure);
+                self.maybe_executed |= sent && retry == Retry::SameId;
                 if sent && retry == Retry::NotSent {
                     // Another server's refusal says nothing about what this server did.
                     self.refusal = None;
@@ -228,27 +229,28 @@ impl<'a> Attempts<'a> {
         if self.in_round < self.client.server_count() && retry_after.is_none() {
             return Ok(());
         }
-        if let Some(error) = self.permanent_tls_failure() {
-            return Err(if self.sent { self.give_up() } else { error });
+        if let Some(error) = self.take_permanent_tls_failure() {
+            return Err(if self.maybe_executed { self.give_up() } else { error });
         }
+        // A round is over. A refusal of any server now ends the call, unless its cause passes with time.
         let is_final = |refusal: &ClientError| match refusal.known_reason() {
             Reason::AgentNotConnected => !self.awaits_agent,
             reason => reason != Reason::EgressNotEnforced,
         };
-        if self.refusal.as_ref().is_some_and(is_final) || self.nobody_listens() {
+        if self.refusal.as_ref().is_some_and(is_final) || self.is_unreachable() {
             return Err(self.give_up());
         }
         self.in_round = 0;
         // The backoff has no attempt limit, so there is always a next delay.
         let delay = self.backoff.next().unwrap_or(BACKOFF_MAX).max(retry_after.unwrap_or_default());
-        if delay >= self.left() {
+        if delay >= self.time_left() {
             return Err(self.give_up());
         }
         sleep(delay).await;
         Ok(())
     }
 
-    fn note(&mut self, failure: ServerFailure) {
+    fn record(&mut self, failure: ServerFailure) {
         match self.failures.iter_mut().find(|known| known.server == failure.server) {
             // Keep the server's earlier error, which is more informative than a timeout at the deadline.
             Some(known)
@@ -262,17 +264,17 @@ impl<'a> Attempts<'a> {
 
     /// A TLS failure is final if all servers have one, or if no other server has ever been reachable. While a cluster
     /// changes its certificates, another server may recover in time.
-    fn permanent_tls_failure(&mut self) -> Option<ClientError> {
-        let is_final = self.misconfigured.len() == self.client.server_count() || self.connected.is_none();
-        self.misconfigured.pop_if(|_| is_final).map(|(_, error)| error)
+    fn take_permanent_tls_failure(&mut self) -> Option<ClientError> {
+        let is_final = self.misconfigured.len() == self.client.server_count() || self.last_reached.is_none();
+        if is_final { self.misconfigured.pop().map(|(_, error)| error) } else { None }
     }
 
     /// Whether no server has accepted a connection for `unreachable_after`.
-    fn nobody_listens(&self) -> bool {
+    fn is_unreachable(&self) -> bool {
         let refused = self.failures.len() == self.client.server_count()
             && self.failures.iter().all(|failure| failure.kind == ServerFailureKind::NotConnected);
         let Some(limit) = self.client.unreachable_after.filter(|_| refused) else { return false };
-        match self.connected {
+        match self.last_reached {
             None => self.began.elapsed() >= limit,
             Some(connected) => connected.elapsed() >= limit.max(RESTART_ALLOWANCE),
         }
@@ -280,14 +282,16 @@ impl<'a> Attempts<'a> {
 
     pub(crate) fn give_up(&mut self) -> ClientError {
         // A limit is the cause, unless an earlier attempt may have taken effect.
-        if let Some(refusal) = self.refusal.take().or(self.throttled.take_if(|_| !self.sent)) {
+        let throttled = if self.maybe_executed { None } else { self.throttled.take() };
+        let refusal = self.refusal.take();
+        if let Some(refusal) = refusal.or(throttled) {
             return refusal;
         }
         let failures = std::mem::take(&mut self.failures);
         let silent = failures.iter().any(|failure| failure.kind == ServerFailureKind::TimedOut);
         // An earlier attempt may have taken effect, even if no server accepts connections any more.
-        let forgotten =
-            self.sent && failures.iter().all(|failure| failure.kind == ServerFailureKind::NotConnected);
+        let forgotten = self.maybe_executed
+            && failures.iter().all(|failure| failure.kind == ServerFailureKind::NotConnected);
         if silent || forgotten || failures.is_empty() {
             ClientError::Deadline { deadline: self.client.deadline(), failures, request_id: None }
         } else {

@@ -9,12 +9,13 @@ use sandkeeper_proto::v1::Consistency;
 use tonic::codegen::http::uri::PathAndQuery;
 use tonic::{GrpcMethod, Request, Response, Status};
 
-use crate::attempts::Attempts;
+use super::attempts::Attempts;
 use crate::client::{Client, Kind, LONGEST_TIMEOUT, Selection};
 use crate::error::ClientError;
-use crate::metadata::Transport;
-use crate::multiplex::Write;
-use crate::stubs::MAX_RESPONSE_BYTES;
+use crate::transport::connections::Served;
+use crate::transport::metadata::Transport;
+use crate::transport::multiplex::Write;
+use crate::transport::stubs::MAX_RESPONSE_BYTES;
 
 /// The address of the server that responded, and its response.
 type Encoded<'a> = BoxFuture<'a, Result<(&'a str, Bytes), ClientError>>;
@@ -43,7 +44,7 @@ impl Client {
         let route = write.as_ref().map_or(Route::Plain, Route::Write);
         let response = self.encoded(kind, R::PATH, request.encode_to_vec().into(), route).await?;
         if let Some(write) = &write {
-            write.succeeded();
+            write.open_sessions();
         }
         decode(response)
     }
@@ -68,11 +69,14 @@ impl Client {
             let mut attempts = Attempts::new(self);
             let budget = attempts.budget(kind.span).min(LONGEST_TIMEOUT);
             let prefers_leader = self.selection == Selection::Sticky;
-            if prefers_leader && let (Route::LocalRead, Some(multiplexer)) = (route, &self.multiplexer) {
-                attempts.server = multiplexer.server(attempts.server);
+            if prefers_leader
+                && matches!(route, Route::LocalRead)
+                && let Some(multiplexer) = &self.multiplexer
+            {
+                attempts.server = multiplexer.choose_server(attempts.server);
             }
             if let Route::Write(write) = route
-                && let Some((server, outcome)) =
+                && let Some(Served { server, response: outcome }) =
                     write.attempt(attempts.server, prefers_leader, path, request.clone(), budget).await
             {
                 attempts.server = server;
@@ -84,7 +88,8 @@ impl Client {
             }
             // Boxed, because it is large and a multiplexed write does not need it.
             let send = |transport, request| send(transport, path, request);
-            let (server, response) = Box::pin(self.keep_calling(attempts, kind, request, send)).await?;
+            let Served { server, response } =
+                Box::pin(self.keep_calling(attempts, kind, request, send)).await?;
             Ok((self.server(server).address.as_str(), response))
         })
     }

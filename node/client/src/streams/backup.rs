@@ -5,7 +5,7 @@ use sandkeeper_proto::v1::{BackupHeader, BackupResponse};
 use tonic::Streaming;
 
 use crate::error::ClientError;
-use crate::logs::broken;
+use crate::failure::broken;
 
 /// A backup file, read in chunks. It cannot be resumed, because another node would send a different file.
 #[derive(Debug)]

@@ -8,19 +8,19 @@ use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::{Code, Status, Streaming};
 
-use crate::attempts::{Attempts, RESTART_ALLOWANCE};
 use crate::builder::DEFAULT_DEADLINE;
 use crate::client::{Client, LONGEST_TIMEOUT, Retry, Span};
 use crate::error::ClientError;
-use crate::failure::{Failure, upgrade_required};
+use crate::failure::{Failure, broken, upgrade_required};
+use crate::retry::attempts::{Attempts, RESTART_ALLOWANCE};
 
 /// The first and the longest interval between the heartbeats of an idle stream that backs off. Each is twice the last.
 const FIRST_HEARTBEAT: Duration = Duration::from_secs(1);
 const LAST_HEARTBEAT: Duration = Duration::from_secs(8);
 /// When a heartbeat is this late, the stream moves to another server.
-const LATE: Duration = Duration::from_secs(3);
+const HEARTBEAT_GRACE: Duration = Duration::from_secs(3);
 /// The pause before resuming again, if a resumed stream fails without progress.
-const PAUSE: Duration = Duration::from_millis(250);
+const RETRY_DELAY: Duration = Duration::from_millis(250);
 
 /// A sandbox's output, read in chunks.
 ///
@@ -33,18 +33,24 @@ pub struct LogStream {
     /// The first request, with the position after the last chunk.
     request: StreamLogsRequest,
     began: Instant,
-    open: Option<Open>,
+    open: Option<OpenStream>,
     /// A stream that went silent. It may still deliver output that no other server has, if the sandbox is gone.
-    silent: Option<Open>,
+    silent: Option<OpenStream>,
     /// Whether the stream can start again without a position, and still return the same output.
     repeatable: bool,
     /// Why the stream broke, if it cannot be resumed.
-    lost: Option<(String, Status)>,
+    lost: Option<Lost>,
     gaps: u64,
 }
 
 #[derive(Debug)]
-struct Open {
+struct Lost {
+    server: String,
+    status: Status,
+}
+
+#[derive(Debug)]
+struct OpenStream {
     server: usize,
     stream: Streaming<StreamLogsResponse>,
     /// The first message, if it was read to check that the server resumed.
@@ -77,7 +83,7 @@ impl LogStream {
     /// # Errors
     /// If the stream breaks and cannot be resumed in time. Calling this again makes another attempt.
     pub async fn next(&mut self) -> Result<Option<Vec<u8>>, ClientError> {
-        if let Some((server, status)) = &self.lost {
+        if let Some(Lost { server, status }) = &self.lost {
             return Err(broken(server, status));
         }
         // When to stop resuming. It is set at the first failure, and cleared once a stream makes progress.
@@ -96,6 +102,7 @@ impl LogStream {
             let status = match open.receive(!self.request.position.is_empty()).await {
                 Some(Ok(None)) => return Ok(None),
                 Some(Ok(Some(message))) => {
+                    // The first message only confirms the resume, so it is no progress.
                     until = until.filter(|_| is_first);
                     match self.accept(message) {
                         Some(data) => return Ok(Some(data)),
@@ -104,7 +111,7 @@ impl LogStream {
                 }
                 Some(Err(status)) => status,
                 None => {
-                    let silence = open.heartbeat + LATE;
+                    let silence = open.heartbeat + HEARTBEAT_GRACE;
                     self.silent = self.open.take();
                     Status::unavailable(format!("the log stream was silent for {} s", silence.as_secs()))
                 }
@@ -112,18 +119,18 @@ impl LogStream {
             self.open = None;
             failed_server = Some(index);
             let server = &self.client.server(index).address;
-            let transient = matches!(Failure::of(server, &status), Failure::Transient { .. });
+            let transient = matches!(Failure::from_status(server, &status), Failure::Transient(_));
             let error = broken(server, &status);
             if self.request.position.is_empty() && !(self.repeatable && transient) {
-                self.lost = Some((server.clone(), status));
+                self.lost = Some(Lost { server: server.clone(), status });
                 return Err(error);
             }
-            if !may_pass(&error) || until.is_some_and(|until| until <= Instant::now()) {
+            if !is_transient(&error) || until.is_some_and(|until| until <= Instant::now()) {
                 return Err(error);
             }
             tracing::debug!(%error, "log stream broke, resuming");
             if until.is_some() {
-                sleep(PAUSE).await;
+                sleep(RETRY_DELAY).await;
             }
         }
     }
@@ -144,19 +151,27 @@ impl LogStream {
     }
 
     /// Opens the stream again. It also waits for an agent that is LOST, because a slow restart has that effect.
-    async fn reconnect(&self, failed_server: Option<usize>, until: Instant) -> Result<Open, ClientError> {
+    async fn reconnect(
+        &self,
+        failed_server: Option<usize>,
+        until: Instant,
+    ) -> Result<OpenStream, ClientError> {
         // Short rounds keep a frozen server from using up the time, whatever the caller's deadline is.
         let client = self.client.with_deadline(DEFAULT_DEADLINE);
         loop {
             match self.connect(&client, failed_server).await {
-                Err(error) if may_pass(&error) && Instant::now() < until => sleep(PAUSE).await,
+                Err(error) if is_transient(&error) && Instant::now() < until => sleep(RETRY_DELAY).await,
                 opened => return opened,
             }
         }
     }
 
     /// Opens the stream on any server, trying `failed_server` last.
-    async fn connect(&self, client: &Client, failed_server: Option<usize>) -> Result<Open, ClientError> {
+    async fn connect(
+        &self,
+        client: &Client,
+        failed_server: Option<usize>,
+    ) -> Result<OpenStream, ClientError> {
         let mut attempts = Attempts::through_agent(client);
         if let Some(failed) = failed_server {
             attempts.server = (failed + 1) % client.server_count();
@@ -172,14 +187,14 @@ impl LogStream {
                     client.prefer(attempts.server);
                     return Ok(open);
                 }
-                Ok(Err(status)) => Failure::of(address, &status),
+                Ok(Err(status)) => Failure::from_status(address, &status),
                 Err(_) => Failure::timed_out(address, budget),
             };
             attempts.failed(failure, Retry::Always).await?;
         }
     }
 
-    async fn call(&self, server: usize) -> Result<Open, Status> {
+    async fn call(&self, server: usize) -> Result<OpenStream, Status> {
         let steady = self.client.server(server).connections.steady_heartbeat();
         let mut request = StreamLogsRequest { heartbeat_backoff: steady.is_none(), ..self.request.clone() };
         // `since` is an age, so it grows while the call is retried. An invalid one is left for the server to reject.
@@ -187,28 +202,31 @@ impl LogStream {
             request.since = since.saturating_add(self.began.elapsed()).try_into().ok();
         }
         let channel = self.client.metadata.attach(self.client.server(server).connections.dedicated());
-        let mut stream = crate::stubs::sandbox(channel).stream_logs(request).await?.into_inner();
+        let mut stream = crate::transport::stubs::sandbox(channel).stream_logs(request).await?.into_inner();
         if self.request.position.is_empty() {
-            return Ok(Open { server, stream, first: None, heartbeat: Duration::ZERO, steady });
+            return Ok(OpenStream { server, stream, first: None, heartbeat: Duration::ZERO, steady });
         }
         match stream.message().await? {
             Some(first) if !first.position.is_empty() => {
-                Ok(Open { server, stream, first: Some(first), heartbeat: FIRST_HEARTBEAT, steady })
+                Ok(OpenStream { server, stream, first: Some(first), heartbeat: FIRST_HEARTBEAT, steady })
             }
             _ => Err(upgrade_required("cannot resume the log: the control node or the agent is too old")),
         }
     }
 }
 
-impl Open {
+impl OpenStream {
     /// The next message, or `None` if a stream with heartbeats stays silent.
     async fn receive(&mut self, has_heartbeats: bool) -> Option<Result<Option<StreamLogsResponse>, Status>> {
         if let Some(first) = self.first.take() {
             return Some(Ok(Some(first)));
         }
         let next = self.stream.message();
-        let received =
-            if has_heartbeats { timeout(self.heartbeat + LATE, next).await.ok()? } else { next.await };
+        let received = if has_heartbeats {
+            timeout(self.heartbeat + HEARTBEAT_GRACE, next).await.ok()?
+        } else {
+            next.await
+        };
         self.heartbeat = match &received {
             Ok(Some(message)) if message.data.is_empty() && self.steady.is_none() => {
                 (2 * self.heartbeat).clamp(FIRST_HEARTBEAT, LAST_HEARTBEAT)
@@ -223,29 +241,18 @@ impl Open {
 impl LogStream {
     /// The silence after which the open stream moves to another server.
     pub(crate) fn silence_limit(&self) -> Option<Duration> {
-        self.open.as_ref().map(|open| open.heartbeat + LATE)
+        self.open.as_ref().map(|open| open.heartbeat + HEARTBEAT_GRACE)
     }
 }
 
 /// Whether a later attempt may succeed. During an upgrade, the only node that can resume may be restarting.
-fn may_pass(error: &ClientError) -> bool {
+fn is_transient(error: &ClientError) -> bool {
     let reason = error.known_reason();
-    let passing = [Reason::AgentNotConnected, Reason::AgentLost, Reason::LogsFailed, Reason::UpgradeRequired];
+    let transient_reasons =
+        [Reason::AgentNotConnected, Reason::AgentLost, Reason::LogsFailed, Reason::UpgradeRequired];
     // A proxy reports a broken stream with one of these codes and no reason.
     matches!(error.code(), None | Some(Code::Internal | Code::Unknown))
-        || passing.contains(&reason)
+        || transient_reasons.contains(&reason)
         || reason.is_throttling()
         || reason.is_stream_limit()
-}
-
-/// The error for a broken stream that cannot be resumed.
-pub(crate) fn broken(server: &str, status: &Status) -> ClientError {
-    match Failure::of(server, status) {
-        Failure::Refused(error)
-        | Failure::Elsewhere(error)
-        | Failure::Faulty(error)
-        | Failure::Throttled(error, _) => error,
-        Failure::Tls(refusal) => ClientError::Refused(refusal),
-        Failure::Transient { failure, .. } => ClientError::Unreachable(vec![failure]),
-    }
 }

@@ -7,10 +7,10 @@ use tokio::time::timeout;
 use tonic::{Status, Streaming};
 
 use crate::error::ClientError;
-use crate::logs::broken;
+use crate::failure::broken;
 
 /// The server sends a message every second. The stream fails after this much silence.
-const SILENCE: Duration = Duration::from_secs(60);
+const SILENCE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A running call of `VerifyVolumes` or `AdoptVolumes`. Dropping it cancels the call.
 #[derive(Debug)]
@@ -29,8 +29,8 @@ impl VolumeResultStream {
     /// # Errors
     /// If the server cannot read the store, or the connection breaks.
     pub async fn next(&mut self) -> Result<Option<VolumeResults>, ClientError> {
-        let silent = |_| Err(Status::unavailable(format!("no message for {} s", SILENCE.as_secs())));
-        timeout(SILENCE, self.stream.message())
+        let silent = |_| Err(Status::unavailable(format!("no message for {} s", SILENCE_TIMEOUT.as_secs())));
+        timeout(SILENCE_TIMEOUT, self.stream.message())
             .await
             .unwrap_or_else(silent)
             .map_err(|status| broken(&self.server, &status))

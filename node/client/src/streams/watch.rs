@@ -5,11 +5,11 @@ use sandkeeper_proto::v1;
 use tokio::time::timeout;
 use tonic::{Code, Request, Streaming};
 
-use crate::attempts::Attempts;
 use crate::client::{Client, Retry, Span};
-use crate::connections::CallSlot;
 use crate::error::{ClientError, ServerFailureKind};
 use crate::failure::{Failure, is_limit};
+use crate::retry::attempts::Attempts;
+use crate::transport::connections::{CallSlot, Lease};
 
 /// A stream of events from a given revision, without gaps or duplicates, even when it changes servers.
 #[derive(Debug)]
@@ -20,12 +20,12 @@ pub struct Watch {
     next: Option<u64>,
     /// The cluster that the revisions belong to; empty until known.
     cluster_id: String,
-    open: Option<Open>,
+    open: Option<OpenStream>,
 }
 
 /// The stream that is being read.
 #[derive(Debug)]
-struct Open {
+struct OpenStream {
     server: usize,
     stream: Streaming<v1::WatchEventsResponse>,
     _slot: CallSlot,
@@ -111,28 +111,30 @@ impl Watch {
         &mut self,
         client: &Client,
         attempts: &Attempts<'_>,
-    ) -> Result<Result<Open, Failure>, ClientError> {
+    ) -> Result<Result<OpenStream, Failure>, ClientError> {
         client.check_filter(Some(&self.filter)).await?;
         let from = match self.next {
             Some(next) => next,
-            None => self.now(client).await?,
+            None => self.resolve_now(client).await?,
         };
         let server = client.server(attempts.server);
         let filter = Some(self.filter.clone());
         let cluster_id = self.cluster_id.clone();
         let request = v1::WatchEventsRequest { from_revision: from, filter, cluster_id };
         let budget = attempts.budget(Span::Stream);
-        let (channel, place) = server.connections.take();
-        let mut events = crate::stubs::event(client.metadata.attach(channel));
+        let Lease { channel, slot } = server.connections.lease();
+        let mut events = crate::transport::stubs::event(client.metadata.attach(channel));
         Ok(match timeout(budget, events.watch_events(Request::new(request))).await {
-            Ok(Ok(answer)) => Ok(Open { server: attempts.server, stream: answer.into_inner(), _slot: place }),
+            Ok(Ok(response)) => {
+                Ok(OpenStream { server: attempts.server, stream: response.into_inner(), _slot: slot })
+            }
             Ok(Err(status)) => Err(failure(&server.address, &status)),
             Err(_) => Err(Failure::timed_out(&server.address, budget)),
         })
     }
 
     /// Resolves "now" to a revision once, so that a failure before the first event loses nothing.
-    async fn now(&mut self, client: &Client) -> Result<u64, ClientError> {
+    async fn resolve_now(&mut self, client: &Client) -> Result<u64, ClientError> {
         let next = client.revision().await? + 1;
         self.next = Some(next);
         Ok(next)
@@ -172,9 +174,9 @@ impl Watch {
             self.check_gapless(&message)?;
         }
         let last = message.events.last().map_or(0, |event| event.revision).max(message.revision);
-        let news = if was_bookmark { last + 1 >= next } else { !message.events.is_empty() };
+        let is_new = if was_bookmark { last + 1 >= next } else { !message.events.is_empty() };
         self.next = Some(next.max(last + 1));
-        Ok(news.then_some(message))
+        Ok(is_new.then_some(message))
     }
 
     /// Handles a gap. A node of the second release leaves gaps for credentials that are limited to a namespace, so the
@@ -208,10 +210,12 @@ impl Watch {
 fn failure(server: &str, status: &tonic::Status) -> Failure {
     match status.code() {
         // Only a local error has a source.
-        _ if is_limit(status) || std::error::Error::source(status).is_some() => Failure::of(server, status),
+        _ if is_limit(status) || std::error::Error::source(status).is_some() => {
+            Failure::from_status(server, status)
+        }
         Code::ResourceExhausted | Code::Aborted | Code::Internal | Code::Unknown => {
             Failure::transient(server, ServerFailureKind::Unavailable, status.message().to_owned())
         }
-        _ => Failure::of(server, status),
+        _ => Failure::from_status(server, status),
     }
 }

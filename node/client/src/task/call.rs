@@ -11,11 +11,11 @@ use tokio_stream::wrappers::UnboundedReceiverStream;
 use tonic::{Code, Status, Streaming};
 use tonic_types::StatusExt as _;
 
-use crate::agent_call::Attempt;
 use crate::client::{Client, Kind};
-use crate::connections::Reusable;
 use crate::error::{ClientError, ServerFailure, ServerFailureKind};
-use crate::stubs;
+use crate::retry::agent_call::Attempt;
+use crate::transport::connections::Reusable;
+use crate::transport::stubs;
 
 pub(super) struct Call {
     pub(super) server: String,

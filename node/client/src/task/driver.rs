@@ -17,14 +17,14 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::task_tracker::TaskTrackerToken;
 
 use super::call::{Call, Resumed, is_final};
-use crate::balancer::TaskSlot;
 use crate::client::Client;
 use crate::error::{ClientError, Refusal};
+use crate::transport::balancer::TaskSlot;
 
 /// The silence before a ping. It doubles while the task is idle, and stays below the 15 s that the other end allows.
-const FIRST_PING: Duration = Duration::from_secs(1);
-const LAST_PING: Duration = Duration::from_secs(8);
-/// How long a ping may go unanswered. It doubles until one is answered in time, because the path may merely be slow.
+const FIRST_PING_INTERVAL: Duration = Duration::from_secs(1);
+const MAX_PING_INTERVAL: Duration = Duration::from_secs(8);
+/// How long a ping may go without a response. It doubles until one arrives in time, because the path may merely be slow.
 const PING_TIMEOUT: Duration = Duration::from_secs(3);
 const LONGEST_PING_TIMEOUT: Duration = Duration::from_secs(24);
 /// The consumed weight that is acknowledged. The task responds with a burst of that size, so it is below the protocol's limit.
@@ -101,7 +101,7 @@ impl Driver {
             delivered: Position::default(),
             acknowledged: Position::default(),
             last_sent: Instant::now(),
-            ping_interval: FIRST_PING,
+            ping_interval: FIRST_PING_INTERVAL,
             ping_timeout: PING_TIMEOUT,
         }
     }
@@ -118,12 +118,11 @@ impl Driver {
             match ended {
                 Ok(End::Broken | End::Silent) => {}
                 Ok(end) => {
-                    if self.close().await
-                        || matches!(end, End::Finished)
-                        || !std::mem::take(&mut repeats_close)
-                    {
+                    let is_confirmed = self.close().await;
+                    if is_confirmed || matches!(end, End::Finished) || !repeats_close {
                         return;
                     }
+                    repeats_close = false;
                 }
                 Err(error) => break error,
             }
@@ -154,12 +153,12 @@ impl Driver {
             disconnect_grace_millis: grace.as_millis() as u32,
             ..Default::default()
         });
-        let mut heard = Instant::now();
-        let mut pinged = None;
+        let mut last_heard = Instant::now();
+        let mut pinged_at: Option<Instant> = None;
         loop {
             self.flush();
-            let due =
-                pinged.map_or(heard.min(self.last_sent) + self.ping_interval, |at| at + self.ping_timeout);
+            let due = pinged_at
+                .map_or(last_heard.min(self.last_sent) + self.ping_interval, |at| at + self.ping_timeout);
             tokio::select! {
                 biased;
                 () = self.channels.dropped.cancelled() => return Ok(End::Dropped),
@@ -170,21 +169,23 @@ impl Driver {
                         Err(status) if is_final(&status) => return Err(ClientError::refused(&self.call.server, &status)),
                         Ok(None) | Err(_) => return Ok(End::Broken),
                     };
-                    heard = Instant::now();
-                    if pinged.take().is_some_and(|at| heard < at + PING_TIMEOUT) {
+                    last_heard = Instant::now();
+                    if pinged_at.is_some_and(|at| last_heard < at + PING_TIMEOUT) {
                         self.ping_timeout = PING_TIMEOUT;
                     }
+                    pinged_at = None;
                     if let Some(end) = self.receive(response) {
                         return Ok(end);
                     }
                 }
                 Ok(()) = self.channels.consumed.changed() => {}
                 () = sleep_until(due) => {
-                    if pinged.replace(Instant::now()).is_some() {
+                    if pinged_at.is_some() {
                         self.ping_timeout = LONGEST_PING_TIMEOUT.min(2 * self.ping_timeout);
                         return Ok(End::Silent);
                     }
-                    self.ping_interval = LAST_PING.min(2 * self.ping_interval);
+                    pinged_at = Some(Instant::now());
+                    self.ping_interval = MAX_PING_INTERVAL.min(2 * self.ping_interval);
                     self.send(v1::CallerFrame { ping: true, ..Default::default() });
                 }
             }
@@ -194,7 +195,7 @@ impl Driver {
     /// `None`: the program sends no more.
     fn push(&mut self, input: Option<v1::ExecInput>) {
         self.has_inputs = input.is_some();
-        self.ping_interval = FIRST_PING;
+        self.ping_interval = FIRST_PING_INTERVAL;
         let end = v1::ExecInput { input: Some(Input::EndOfStdin(v1::EndOfInput {})) };
         if let Some(input) = input.or(self.channels.end_closes_stdin.then_some(end)) {
             let weight = weight(input.encoded_len());
@@ -207,6 +208,7 @@ impl Driver {
         if response.extra_window > 0 && self.wide.is_none() {
             self.widen(response.extra_window.min(EXTRA_WINDOW as u64) as usize);
         }
+        // An earlier number is no new output. A later one means that output was lost, which a resume sends again.
         if response.sequence != self.received.sequence + 1 {
             return (response.sequence > self.received.sequence).then_some(End::Broken);
         }
@@ -215,23 +217,29 @@ impl Driver {
         } else {
             weight(response.encoded_len())
         });
-        self.ping_interval = FIRST_PING;
+        self.ping_interval = FIRST_PING_INTERVAL;
         let output = match (response.error, response.output.and_then(|output| output.output)) {
             (Some(error), _) => {
-                Err(ClientError::Refused(Box::new(Refusal::of_stream(&self.call.server, error))))
+                Err(ClientError::Refused(Box::new(Refusal::from_stream(&self.call.server, error))))
             }
             (None, Some(Output::StdinTaken(_))) if !self.channels.counts_stdin => return None,
             (None, output) => Ok((output?, self.received)),
         };
         let is_last = matches!(output, Ok((Output::Exited(_), _)) | Err(_));
-        // The program's next task then finds the connection.
-        if let Some(connection) = self.call.connection.take_if(|_| is_last) {
-            connection.release();
+        if is_last {
+            // The program's next task then finds the connection.
+            self.release_connection();
+            self.channels.running = None;
         }
-        self.channels.running.take_if(|_| is_last);
         self.delivered = self.received;
         let _ = self.channels.outputs.send(output);
         is_last.then_some(End::Finished)
+    }
+
+    fn release_connection(&mut self) {
+        if let Some(connection) = self.call.connection.take() {
+            connection.release();
+        }
     }
 
     fn widen(&mut self, extra: usize) {
@@ -283,8 +291,8 @@ impl Driver {
             Some(())
         };
         let has_ended = matches!(timeout(self.ping_timeout, drained).await, Ok(Some(())));
-        if let Some(connection) = self.call.connection.take_if(|_| has_ended) {
-            connection.release();
+        if has_ended {
+            self.release_connection();
         }
         has_ended
     }

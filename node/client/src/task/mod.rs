@@ -24,14 +24,15 @@ use tonic::{Code, Streaming};
 
 use self::call::Call;
 use self::driver::{Channels, Delivered, Driver};
-use crate::agent_call::Attempt;
-use crate::balancer::TaskSlot;
 use crate::client::Client;
 use crate::error::{ClientError, Refusal};
-use crate::logs::broken;
+use crate::failure::broken;
+use crate::retry::agent_call::Attempt;
+use crate::transport::balancer::TaskSlot;
+use crate::transport::open_tasks::Registration;
 
 /// The most inputs that wait for the window.
-const AHEAD: usize = 4;
+const QUEUED_INPUTS: usize = 4;
 /// How long a server that was picked at random may take to accept a connection, before the preferred one is used.
 const GUESS_TIMEOUT: Duration = Duration::from_millis(250);
 /// The most results that are merged, as on a control node. A sandbox is not trusted to keep to its own limit.
@@ -42,6 +43,12 @@ const MAX_RESULT_ENTRIES: usize = 10_000;
 pub(crate) struct Started {
     pub(crate) first: v1::ExecStarted,
     pub(crate) inputs: mpsc::Sender<v1::ExecInput>,
+    pub(crate) outputs: Outputs,
+}
+
+/// A task that has sent its first result.
+pub(crate) struct Streamed {
+    pub(crate) first: v1::TaskResult,
     pub(crate) outputs: Outputs,
 }
 
@@ -108,7 +115,7 @@ pub(crate) fn task_in(sandbox: v1::SandboxRef, task: Task) -> v1::ExecStart {
 }
 
 /// Whether a refusal may not apply to the plain RPC, which has other field names and may need no stream.
-fn is_of_stream(error: &ClientError) -> bool {
+fn is_specific_to_tasks(error: &ClientError) -> bool {
     error.code() == Some(Code::InvalidArgument) || error.is(Reason::TooManyStreams)
 }
 
@@ -134,20 +141,23 @@ impl Client {
                 return Ok(None);
             }
             let began = Instant::now();
-            let ordered =
-                self.balancer.as_ref().map_or_else(|| self.clone(), |it| self.with_servers(it.for_task()));
+            let ordered = self
+                .balancer
+                .as_ref()
+                .map_or_else(|| self.clone(), |balancer| self.with_servers(balancer.for_task()));
             let mut client = ordered.clone();
             loop {
                 let (call, slot) = match self.open_counted(&client, start).await {
                     Err(error) if rpc == Rpc::Socket => return Err(error),
                     Err(error) if error.code() == Some(Code::Unimplemented) => return Ok(None),
-                    Err(error) if rpc != Rpc::Exec && is_of_stream(&error) => return Ok(None),
+                    Err(error) if rpc != Rpc::Exec && is_specific_to_tasks(&error) => return Ok(None),
                     opened => opened?,
                 };
                 let (inputs, mut outputs) = ordered.drive(call, slot, start, rpc, early);
                 match self.in_time(began, outputs.next()).await {
                     Ok(Some(Output::Started(first))) => return Ok(Some(Started { first, inputs, outputs })),
                     Ok(_) => return Err(outputs.broken("the sandbox sent output before it started the task")),
+                    // Nothing has run, so the task can be opened again within the rest of the deadline.
                     Err(error) if error.is(Reason::TaskNotStarted) => {}
                     Err(error) => return Err(error),
                 }
@@ -157,16 +167,13 @@ impl Client {
     }
 
     /// Starts a task that takes no input, and waits within the deadline for its first result.
-    pub(crate) async fn stream_task(
-        &self,
-        start: &v1::ExecStart,
-    ) -> Result<Option<(v1::TaskResult, Outputs)>, ClientError> {
+    pub(crate) async fn stream_task(&self, start: &v1::ExecStart) -> Result<Option<Streamed>, ClientError> {
         let began = Instant::now();
         let Some(Started { mut outputs, .. }) = self.start_task(start, Rpc::Other).await? else {
             return Ok(None);
         };
         match self.in_time(began, outputs.next_of_operation()).await? {
-            Some(Output::Result(result)) => Ok(Some((result, outputs))),
+            Some(Output::Result(first)) => Ok(Some(Streamed { first, outputs })),
             _ => Err(outputs.broken("the operation ended in the sandbox before it was complete")),
         }
     }
@@ -191,7 +198,7 @@ impl Client {
         let first = &ordered.server(0).address;
         let _opening = balancer.count_task(first);
         // A random pick must not cost the timeout of a connection if its machine is off.
-        let is_guess = *first != self.server(self.first_server()).address && balancer.is_unproven(first);
+        let is_guess = *first != self.server(self.pick_first_server()).address && balancer.is_unproven(first);
         let call = tokio::select! {
             biased;
             call = Call::open(ordered, start) => call?,
@@ -217,10 +224,10 @@ impl Client {
             start.task.as_ref().and_then(|task| task.task.as_ref()),
             Some(Task::File(_) | Task::Attach(_) | Task::Start(v1::StartTask { detach: true, .. }))
         );
-        let (sender, inputs) = mpsc::channel(AHEAD);
+        let (sender, inputs) = mpsc::channel(QUEUED_INPUTS);
         let (outputs, delivered) = mpsc::unbounded_channel();
         let consumed = watch::Sender::default();
-        let (dropped, running) = self.open_tasks.add();
+        let Registration { closing: dropped, running } = self.open_tasks.add();
         let extra_window = Arc::default();
         let server = call.server.clone();
         let guard = Arc::new(dropped.clone().drop_guard());
@@ -289,6 +296,7 @@ impl Outputs {
             all.processes.extend(result.processes);
             all.files.extend(result.files);
             all.file_events.extend(result.file_events);
+            // Only one result has an id, and any id is greater than the empty one.
             all.watcher_id = all.watcher_id.max(result.watcher_id);
             if bytes > MAX_RESULT_BYTES
                 || all.processes.len() + all.files.len() + all.file_events.len() > MAX_RESULT_ENTRIES
@@ -300,10 +308,12 @@ impl Outputs {
     }
 
     pub(crate) fn broken(&self, message: &str) -> ClientError {
-        let code = Code::Aborted.into();
-        let reason = Reason::ExecBroken.to_string();
-        let message = message.to_owned();
-        let refusal = v1::CallRefusal { code, reason, message, ..Default::default() };
-        ClientError::Refused(Box::new(Refusal::of_stream(&self.server, refusal)))
+        let refusal = v1::CallRefusal {
+            code: Code::Aborted.into(),
+            reason: Reason::ExecBroken.to_string(),
+            message: message.to_owned(),
+            ..Default::default()
+        };
+        ClientError::Refused(Box::new(Refusal::from_stream(&self.server, refusal)))
     }
 }

@@ -25,7 +25,7 @@ async fn a_dead_server_is_skipped_and_the_working_one_is_kept() {
     let (dead, alive) = (nobody().await, Fake::start().await);
     let client = client(&[&dead, &alive.address]);
     client.create(create("a")).await.unwrap();
-    assert_eq!(client.first_server(), 1, "the one that answered is asked first");
+    assert_eq!(client.pick_first_server(), 1, "the one that answered is asked first");
     client.create(create("b")).await.unwrap();
     assert_eq!(alive.script().creates.len(), 2);
 }

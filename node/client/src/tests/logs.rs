@@ -4,7 +4,7 @@ use sandkeeper_proto::v1::{StreamLogsRequest, StreamLogsResponse};
 use tonic::Status;
 
 use super::fake::Fake;
-use crate::connections::STEADY_HEARTBEATS;
+use crate::transport::connections::STEADY_HEARTBEATS;
 use crate::{Client, LogStream};
 
 fn chunk(data: &str, position: &str) -> StreamLogsResponse {

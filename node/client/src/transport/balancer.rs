@@ -15,7 +15,7 @@ use sandkeeper_proto::v1;
 use sandkeeper_transport::tls::Dialer;
 use tokio::time::Instant;
 
-use crate::connections::Server;
+use super::connections::Server;
 
 /// The least time between two surveys.
 const SURVEY_INTERVAL: Duration = Duration::from_secs(2);
@@ -204,7 +204,8 @@ impl Balancer {
     }
 
     fn survey_if_due(self: &Arc<Self>, state: &mut State) {
-        if state.due.take_if(|due| *due <= Instant::now()).is_some() {
+        if state.due.is_some_and(|due| due <= Instant::now()) {
+            state.due = None;
             let due = state.nodes.iter().filter(|node| node.is_due());
             let targets = due.map(|node| (node.server.clone(), node.member.clone())).collect();
             tokio::spawn(Arc::clone(self).survey(targets));

@@ -23,7 +23,7 @@ const KEEPALIVE: Keepalive = Keepalive { interval: Duration::from_secs(2), timeo
 const CONNECTION_WINDOW: u32 = (1 << 31) - 1;
 
 /// The most concurrent calls per connection. A server allows 1,024, and one more would block all later calls.
-const CALLS: usize = 512;
+const MAX_CALLS: usize = 512;
 
 /// The ping interval on a connection dedicated to one stream.
 const STREAM_PING_INTERVAL: Duration = Duration::from_secs(10);
@@ -83,6 +83,10 @@ struct Dedicated {
 }
 
 impl Reusable {
+    pub(crate) fn channel(&self) -> Channel {
+        self.connection.channel.clone()
+    }
+
     /// Whether the server sees another connection than this one, given the source port that it reports.
     pub(crate) fn is_proxied(&self, seen_port: u32) -> bool {
         seen_port != 0 && self.connection.port.get().is_some_and(|port| u32::from(port) != seen_port)
@@ -97,8 +101,25 @@ impl Reusable {
     }
 }
 
-/// A connection, with a reference count of its calls.
-type Shared = (Channel, Arc<()>);
+/// A connection that calls share.
+#[derive(Debug)]
+struct Shared {
+    channel: Channel,
+    /// Each call holds a clone.
+    calls: Arc<()>,
+}
+
+/// One call's use of a shared connection.
+pub(crate) struct Lease {
+    pub(crate) channel: Channel,
+    pub(crate) slot: CallSlot,
+}
+
+/// A result, and the index of the server that it came from.
+pub(crate) struct Served<T> {
+    pub(crate) server: usize,
+    pub(crate) response: T,
+}
 
 /// Counts a call against its connection until dropped.
 #[derive(Clone, Debug)]
@@ -108,7 +129,7 @@ pub(crate) struct CallSlot(#[expect(dead_code, reason = "it is only counted")] A
 impl Connections {
     /// A pool that connects on first use.
     pub(crate) fn new(endpoint: Endpoint, dialer: Dialer) -> Self {
-        let first = (dialer.connect_lazy(&endpoint, CONNECT_TIMEOUT), Arc::new(()));
+        let first = Shared { channel: dialer.connect_lazy(&endpoint, CONNECT_TIMEOUT), calls: Arc::new(()) };
         Self {
             endpoint,
             dialer,
@@ -128,22 +149,23 @@ impl Connections {
     }
 
     /// A shared connection with a slot for one more call.
-    pub(crate) fn take(&self) -> (Channel, CallSlot) {
+    pub(crate) fn lease(&self) -> Lease {
         let mut shared = self.shared.lock();
-        if let Some((channel, calls)) = shared.iter().find(|(_, calls)| Arc::strong_count(calls) <= CALLS) {
-            return (channel.clone(), CallSlot(Arc::clone(calls)));
+        // The count includes the pool's own reference.
+        if let Some(open) = shared.iter().find(|open| Arc::strong_count(&open.calls) <= MAX_CALLS) {
+            return Lease { channel: open.channel.clone(), slot: CallSlot(Arc::clone(&open.calls)) };
         }
         let channel = self.dialer.connect_lazy(&self.endpoint, CONNECT_TIMEOUT);
         let calls = Arc::new(());
-        shared.push((channel.clone(), Arc::clone(&calls)));
-        (channel, CallSlot(calls))
+        shared.push(Shared { channel: channel.clone(), calls: Arc::clone(&calls) });
+        Lease { channel, slot: CallSlot(calls) }
     }
 
     /// As [`Self::dedicated`], but prefers a connection that was released.
-    pub(crate) fn reusable(&self) -> (Channel, Reusable) {
+    pub(crate) fn reusable(&self) -> Reusable {
         let spare = self.spare.lock().pop();
         let connection = spare.unwrap_or_else(|| self.connect_dedicated());
-        (connection.channel.clone(), Reusable { connection, spare: Arc::clone(&self.spare) })
+        Reusable { connection, spare: Arc::clone(&self.spare) }
     }
 
     /// A new connection for one stream, whose reader may stall indefinitely.
@@ -166,12 +188,12 @@ mod tests {
     #[tokio::test]
     async fn a_full_pool_opens_another_connection() {
         let connections = Connections::new(Endpoint::from_static("http://127.0.0.1:1"), Dialer::default());
-        let mut places: Vec<_> = (0..CALLS).map(|_| connections.take().1).collect();
+        let mut slots: Vec<_> = (0..MAX_CALLS).map(|_| connections.lease().slot).collect();
         assert_eq!(connections.shared.lock().len(), 1);
-        places.push(connections.take().1);
+        slots.push(connections.lease().slot);
         assert_eq!(connections.shared.lock().len(), 2);
-        places.clear();
-        let _slot = connections.take();
-        assert_eq!(connections.shared.lock().len(), 2, "the first one has places again");
+        slots.clear();
+        let _slot = connections.lease();
+        assert_eq!(connections.shared.lock().len(), 2, "the first one has slots again");
     }
 }

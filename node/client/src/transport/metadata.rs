@@ -33,6 +33,13 @@ type Finish = Box<dyn FnOnce(Code) + Send>;
 
 type Sent = Result<http::Response<Body>, tonic::transport::Error>;
 
+/// The metadata of one multiplexed write.
+pub(crate) struct WriteMetadata {
+    pub(crate) entries: BTreeMap<String, String>,
+    /// What the [`WriteHook`] has returned.
+    pub(crate) finish: Option<Finish>,
+}
+
 /// A channel, behind the client's middleware if it has one.
 #[derive(Clone, Debug)]
 pub(crate) struct Sender {
@@ -86,10 +93,9 @@ impl Metadata {
     /// Replaces the token in all clones. Returns whether it has changed.
     pub(crate) fn replace_token(&self, token: &str) -> Result<bool, ConfigError> {
         let new = Self::bearer(token)?;
-        Ok(self
-            .authorization
-            .as_ref()
-            .is_some_and(|old| std::mem::replace(&mut *old.write(), new.clone()) != new))
+        let Some(authorization) = &self.authorization else { return Ok(false) };
+        let old = std::mem::replace(&mut *authorization.write(), new.clone());
+        Ok(old != new)
     }
 
     fn bearer(token: &str) -> Result<AsciiMetadataValue, ConfigError> {
@@ -172,12 +178,8 @@ impl Metadata {
         self.middleware.is_none() || self.write_hook.is_some()
     }
 
-    /// The metadata of a multiplexed write, and what the hook has returned for it.
-    pub(crate) fn of_write(
-        &self,
-        path: &str,
-        timeout: Duration,
-    ) -> (BTreeMap<String, String>, Option<Finish>) {
+    /// Builds the metadata of a multiplexed write, and calls the hook with it.
+    pub(crate) fn begin_write(&self, path: &str, timeout: Duration) -> WriteMetadata {
         let mut request = Request::new(());
         request.set_timeout(timeout);
         self.add_to(request.metadata_mut());
@@ -186,7 +188,7 @@ impl Metadata {
         let entries = headers.iter().map(|(key, value)| {
             (key.as_str().to_owned(), String::from_utf8_lossy(value.as_bytes()).into_owned())
         });
-        (entries.collect(), finish)
+        WriteMetadata { entries: entries.collect(), finish }
     }
 
     pub(crate) fn attach(&self, channel: Channel) -> Transport {

@@ -16,10 +16,17 @@ pub(crate) struct OpenTasks {
     running: TaskTracker,
 }
 
+/// What ties one task to [`OpenTasks`].
+pub(crate) struct Registration {
+    /// The signal to close the task.
+    pub(crate) closing: CancellationToken,
+    /// The task holds it until its end is certain.
+    pub(crate) running: TaskTrackerToken,
+}
+
 impl OpenTasks {
-    /// The signal to close a new task, and the token that it holds until its end is certain.
-    pub(crate) fn add(&self) -> (CancellationToken, TaskTrackerToken) {
-        (self.closing.child_token(), self.running.token())
+    pub(crate) fn add(&self) -> Registration {
+        Registration { closing: self.closing.child_token(), running: self.running.token() }
     }
 
     pub(crate) async fn close(&self) {

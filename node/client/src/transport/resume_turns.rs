@@ -84,7 +84,7 @@ mod tests {
     use tokio::time::sleep;
 
     use super::*;
-    use crate::connections::CONNECT_TIMEOUT;
+    use crate::transport::connections::CONNECT_TIMEOUT;
 
     #[tokio::test(start_paused = true)]
     async fn an_overloaded_server_resumes_every_task_and_the_turns_return() {

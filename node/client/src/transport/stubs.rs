@@ -10,7 +10,7 @@ use sandkeeper_proto::v1::sandbox_service_client::SandboxServiceClient;
 use sandkeeper_proto::v1::task_service_client::TaskServiceClient;
 use sandkeeper_proto::v1::volume_service_client::VolumeServiceClient;
 
-use crate::metadata::Transport;
+use super::metadata::Transport;
 
 /// The largest accepted response in bytes: a page of 5,000 average sandboxes, with a margin.
 pub(crate) const MAX_RESPONSE_BYTES: usize = 64 * 1024 * 1024;

@@ -40,8 +40,14 @@ impl fmt::Debug for Pem {
 pub(crate) struct TlsSettings {
     /// `None` selects the system's roots.
     pub(crate) ca: Option<Pem>,
-    /// The certificate and its key.
-    pub(crate) identity: Option<(Pem, Pem)>,
+    pub(crate) identity: Option<Identity>,
+}
+
+/// A client certificate and its key.
+#[derive(Clone, Debug)]
+pub(crate) struct Identity {
+    pub(crate) certificate: Pem,
+    pub(crate) key: Pem,
 }
 
 impl TlsSettings {
@@ -49,8 +55,10 @@ impl TlsSettings {
     /// client follows a rotation.
     pub(crate) fn dialer(&self) -> Result<Dialer, ConfigError> {
         let dialer = self.load()?;
-        let sources =
-            self.ca.iter().chain(self.identity.iter().flat_map(|(certificate, key)| [certificate, key]));
+        let sources = self
+            .ca
+            .iter()
+            .chain(self.identity.iter().flat_map(|Identity { certificate, key }| [certificate, key]));
         let files: Vec<_> =
             sources.filter_map(|pem| if let Pem::File(path) = pem { Some(path) } else { None }).collect();
         // A pipe can be read only once.
@@ -68,7 +76,7 @@ impl TlsSettings {
             Some(source) => bad(format!("cannot use the CA in {source:?}: {error}")),
             None => bad(error.to_string()),
         })?;
-        let Some((certificate, key)) = &self.identity else { return Ok(anonymous) };
+        let Some(Identity { certificate, key }) = &self.identity else { return Ok(anonymous) };
         Dialer::client(ca.as_deref(), Some((&certificate.read()?, &key.read()?))).map_err(|error| {
             bad(format!("cannot use the certificate in {certificate:?} with the key in {key:?}: {error}"))
         })

@@ -12,18 +12,18 @@ use tokio::sync::{Semaphore, mpsc};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
 
-use crate::agent_call::Attempt;
 use crate::client::{Client, Kind};
-use crate::connections::Reusable;
 use crate::error::{ClientError, ServerFailure, ServerFailureKind};
-use crate::logs::broken;
-use crate::stubs;
+use crate::failure::broken;
+use crate::retry::agent_call::Attempt;
 use crate::task::{Outputs, Rpc, Started, task_in};
+use crate::transport::connections::Reusable;
+use crate::transport::stubs;
 
 /// The most bytes of input in one message.
-const CHUNK: usize = 64 * 1024;
+const CHUNK_BYTES: usize = 64 * 1024;
 /// The most messages to the command that are buffered.
-const AHEAD: usize = 16;
+const QUEUED_INPUTS: usize = 16;
 
 /// A running command. Dropping its [`ExecOutput`] terminates it, unless it is detached.
 #[derive(Debug)]
@@ -101,7 +101,7 @@ impl Client {
             return Ok(Exec::resumable(task, None));
         }
         self.call_agent(Kind::STREAM_ONCE, |attempt| async move {
-            let (inputs, queue) = mpsc::channel(AHEAD);
+            let (inputs, queue) = mpsc::channel(QUEUED_INPUTS);
             let request = attempt.request(exec_requests(start.clone(), queue));
             let responses = stubs::sandbox(attempt.transport()).exec_sandbox(request).await?.into_inner();
             Ok(Exec::plain(attempt, inputs, Plain::Exec(responses)))
@@ -127,7 +127,7 @@ impl Client {
         }
         let open = &v1::OpenAttach { r#ref: Some(target), attach: Some(attach) };
         self.call_agent(Kind::SLOW_STREAM, |attempt| async move {
-            let (inputs, queue) = mpsc::channel(AHEAD);
+            let (inputs, queue) = mpsc::channel(QUEUED_INPUTS);
             let request = attempt.request(attach_requests(open.clone(), queue));
             let responses = stubs::process(attempt.transport()).attach_process(request).await?.into_inner();
             let mut responses = Plain::Attach(responses);
@@ -238,8 +238,8 @@ impl Exec {
         } else {
             // Only standard input is acknowledged, so an empty one marks the position.
             needs_marker = true;
-            input.tell(message).await;
-            input.tell(Input::Stdin(Bytes::new())).await;
+            input.send(message).await;
+            input.send(Input::Stdin(Bytes::new())).await;
         }
         loop {
             input.write(unsent.split_to(unsent.len().min(input.window.available_permits()))).await;
@@ -267,9 +267,9 @@ impl ExecInput {
                 Ok(first) => first.forget(),
                 Err(_) => return false,
             }
-            let more = self.window.forget_permits(bytes.len().min(CHUNK) - 1);
+            let more = self.window.forget_permits(bytes.len().min(CHUNK_BYTES) - 1);
             let piece = bytes.split_to(1 + more);
-            if !self.tell(Input::Stdin(piece)).await {
+            if !self.send(Input::Stdin(piece)).await {
                 return false;
             }
         }
@@ -278,20 +278,20 @@ impl ExecInput {
 
     /// Closes the command's standard input. Later writes are discarded.
     pub async fn end(&self) -> bool {
-        self.tell(Input::EndOfStdin(v1::EndOfInput {})).await
+        self.send(Input::EndOfStdin(v1::EndOfInput {})).await
     }
 
     /// Sends a signal, by its Linux number, to the command's process group.
     pub async fn signal(&self, number: i32) -> bool {
-        self.tell(Input::Signal(number)).await
+        self.send(Input::Signal(number)).await
     }
 
     /// Resizes the command's terminal.
     pub async fn resize(&self, size: v1::TerminalSize) -> bool {
-        self.tell(Input::Resize(size)).await
+        self.send(Input::Resize(size)).await
     }
 
-    async fn tell(&self, input: Input) -> bool {
+    async fn send(&self, input: Input) -> bool {
         self.messages.send(v1::ExecInput { input: Some(input) }).await.is_ok()
     }
 }
@@ -325,6 +325,7 @@ impl ExecOutput {
         let output = match &mut self.responses {
             Responses::Resumable(outputs) => {
                 let output = outputs.next().await?;
+                // The other end may have widened the window for input meanwhile.
                 let extra = outputs.take_extra_window();
                 self.full_window += extra;
                 self.grow_window(extra);
@@ -336,8 +337,8 @@ impl ExecOutput {
             Output::Started(started) => self.start(started, None),
             Output::StdinTaken(0) => self.empty_input_taken = true,
             Output::StdinTaken(bytes) => self.grow_window(bytes),
-            Output::Stdout(bytes) => return Ok(Some(ExecEvent::Stdout(self.count(bytes)))),
-            Output::Stderr(bytes) => return Ok(Some(ExecEvent::Stderr(self.count(bytes)))),
+            Output::Stdout(bytes) => return Ok(Some(ExecEvent::Stdout(self.advance_offset(bytes)))),
+            Output::Stderr(bytes) => return Ok(Some(ExecEvent::Stderr(self.advance_offset(bytes)))),
             Output::Skipped(bytes) => {
                 self.offset = self.offset.saturating_add(bytes);
                 self.skipped = self.skipped.saturating_add(bytes);
@@ -395,7 +396,7 @@ impl ExecOutput {
         self.offset = started.offset;
     }
 
-    fn count(&mut self, bytes: Bytes) -> Bytes {
+    fn advance_offset(&mut self, bytes: Bytes) -> Bytes {
         self.offset = self.offset.saturating_add(bytes.len() as u64);
         bytes
     }

@@ -13,7 +13,7 @@ use crate::task::{Rpc, file_task};
 const MAX_FILES: usize = 256;
 const MAX_PATH_BYTES: usize = 32 * 1024;
 /// The most bytes in one message.
-const CHUNK: usize = 64 * 1024;
+const CHUNK_BYTES: usize = 64 * 1024;
 
 /// Small files for [`Client::write_files`].
 #[derive(Clone, Debug, Default)]
@@ -60,7 +60,7 @@ impl FileBatch {
     fn inputs(&self) -> Vec<v1::ExecInput> {
         let mut inputs = Vec::new();
         for SmallFile { content, .. } in &self.files {
-            inputs.extend(content.chunks(CHUNK).map(|chunk| Input::Stdin(content.slice_ref(chunk))));
+            inputs.extend(content.chunks(CHUNK_BYTES).map(|chunk| Input::Stdin(content.slice_ref(chunk))));
             inputs.push(Input::EndOfStdin(v1::EndOfInput {}));
         }
         inputs.into_iter().map(|input| v1::ExecInput { input: Some(input) }).collect()

@@ -6,11 +6,11 @@ use sandkeeper_proto::v1::exec_output::Output;
 use sandkeeper_proto::v1::file_operation::Operation;
 use tonic::Status;
 
+use super::exec::{ExecEvent, ExecInput, ExecOutput, ExecTask};
 use crate::client::{Client, Kind};
 use crate::error::ClientError;
-use crate::exec::{ExecEvent, ExecInput, ExecOutput, ExecTask};
-use crate::stubs;
-use crate::task::{Source, file_task};
+use crate::task::{Source, Streamed, file_task};
+use crate::transport::stubs;
 
 /// The content of a file, in chunks.
 #[derive(Debug)]
@@ -37,7 +37,9 @@ impl Client {
     /// Opens a regular file of a sandbox for reading. The deadline applies only until it is open.
     pub async fn read_file(&self, request: v1::ReadFileRequest) -> Result<FileReader, ClientError> {
         let read = Operation::Read(v1::ReadOperation { offset: request.offset, length: request.length });
-        if let Some((mut result, outputs)) = self.stream_task(&file_task(request.file.clone(), read)).await? {
+        if let Some(Streamed { first: mut result, outputs }) =
+            self.stream_task(&file_task(request.file.clone(), read)).await?
+        {
             let file = result.files.pop().unwrap_or_default();
             return Ok(FileReader { source: Source::Resumable(outputs), file, first: Bytes::new() });
         }
@@ -74,7 +76,9 @@ impl Client {
     pub async fn watch_files(&self, request: v1::WatchFilesRequest) -> Result<FileWatch, ClientError> {
         let watch =
             Operation::Watch(v1::WatchOperation { recursive: request.recursive, describe: request.describe });
-        if let Some((_, outputs)) = self.stream_task(&file_task(request.file.clone(), watch)).await? {
+        if let Some(Streamed { outputs, .. }) =
+            self.stream_task(&file_task(request.file.clone(), watch)).await?
+        {
             return Ok(FileWatch { source: Source::Resumable(outputs) });
         }
         let request = &request;

@@ -13,16 +13,16 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::DropGuard;
 
-use crate::cell::CellReport;
+use super::cell::CellReport;
 use crate::client::{Client, Kind};
 use crate::error::ClientError;
-use crate::stubs;
 use crate::task::{Rpc, Source, Started, task_in};
+use crate::transport::stubs;
 
 /// The most bytes in one message.
-const CHUNK: usize = 64 * 1024;
+const CHUNK_BYTES: usize = 64 * 1024;
 /// The most messages to the sandbox that are buffered.
-const AHEAD: usize = 4;
+const QUEUED_INPUTS: usize = 4;
 
 /// The sending half of a connection. Dropping it closes that direction.
 #[derive(Debug)]
@@ -52,7 +52,7 @@ impl Client {
         }
         let open = &v1::OpenForward { r#ref: Some(target), port: port.into() };
         self.call_agent(Kind::SLOW_STREAM, |attempt| async move {
-            let (inputs, queue) = mpsc::channel(AHEAD);
+            let (inputs, queue) = mpsc::channel(QUEUED_INPUTS);
             let messages =
                 stream::iter([Message::Open(open.clone())]).chain(ReceiverStream::new(queue).map(data_of));
             let request = attempt.request(messages.map(request_with));
@@ -82,7 +82,7 @@ impl PortWriter {
     /// makes progress only while the [`PortReader`] is read.
     pub async fn write(&self, mut bytes: Bytes) -> bool {
         while !bytes.is_empty() {
-            let data = bytes.split_to(bytes.len().min(CHUNK));
+            let data = bytes.split_to(bytes.len().min(CHUNK_BYTES));
             if self.inputs.send(v1::ExecInput { input: Some(Input::Stdin(data)) }).await.is_err() {
                 return false;
             }

@@ -9,9 +9,9 @@ use sandkeeper_proto::v1::socket_task::Operation;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
+use super::forward::{PortReader, PortWriter, halves};
 use crate::client::Client;
 use crate::error::ClientError;
-use crate::forward::{PortReader, PortWriter, halves};
 use crate::task::{Outputs, Rpc, Started, task_in};
 use crate::versions::SOCKETS;
 

@@ -1,4 +1,5 @@
-//! Many creates over one stream that survives server failures.
+//! Many creates over one stream that survives server failures. Frozen: it gets fixes, but nothing new. Use concurrent calls
+//! of [`Client::create`] instead, which share a stream by themselves, or [`Client::batch_create`].
 //!
 //! The client generates an ID for itself and numbers its creates. When a stream breaks, it opens one to another server
 //! and resends the creates that have no response. The cluster deduplicates by ID and number, so each create takes
@@ -20,7 +21,7 @@ const QUEUE: usize = 256;
 #[derive(Debug)]
 pub struct CreateStream {
     sender: CreateSender,
-    answers: CreateAnswers,
+    responses: CreateAnswers,
 }
 
 /// The sending half of a [`CreateStream`]. Dropping it ends the stream after the last response.
@@ -34,7 +35,7 @@ pub struct CreateSender {
 /// The receiving half of a [`CreateStream`]. Dropping it ends the stream immediately.
 #[derive(Debug)]
 pub struct CreateAnswers {
-    answers: mpsc::Receiver<Result<CreateAnswer, ClientError>>,
+    receiver: mpsc::Receiver<Result<CreateAnswer, ClientError>>,
 }
 
 /// The response to one create.
@@ -50,19 +51,21 @@ impl Client {
     /// Opens a stream of creates in one namespace (empty: the caller's own, or "default"). One stream carries many thousands of creates per
     /// second.
     ///
+    /// Streams of creates are frozen: they get fixes, but nothing new. Prefer concurrent calls of [`Self::create`].
+    ///
     /// A create that gets no response within the client's deadline fails with [`ClientError::Deadline`].
     ///
     /// # Panics
     /// Outside a tokio runtime.
     pub fn create_stream(&self, namespace: &str) -> CreateStream {
         let (creates, receiver) = mpsc::channel(QUEUE);
-        let (sender, answers) = mpsc::channel(QUEUE);
+        let (sender, responses) = mpsc::channel(QUEUE);
         let worker = Worker::new(self.clone(), namespace.to_owned(), receiver, sender);
         // The task exits when the caller drops the receiving half.
         tokio::spawn(worker.run());
         CreateStream {
             sender: CreateSender { creates, client: self.clone(), sent: 0 },
-            answers: CreateAnswers { answers },
+            responses: CreateAnswers { receiver: responses },
         }
     }
 }
@@ -79,12 +82,12 @@ impl CreateStream {
     /// # Errors
     /// See [`CreateAnswers::next`].
     pub async fn next(&mut self) -> Option<Result<CreateAnswer, ClientError>> {
-        self.answers.next().await
+        self.responses.next().await
     }
 
     /// Splits the stream, so that one task can send while another receives.
     pub fn split(self) -> (CreateSender, CreateAnswers) {
-        (self.sender, self.answers)
+        (self.sender, self.responses)
     }
 }
 
@@ -107,6 +110,6 @@ impl CreateAnswers {
     /// # Errors
     /// If the stream cannot continue. The outcome of creates without a response is then unknown.
     pub async fn next(&mut self) -> Option<Result<CreateAnswer, ClientError>> {
-        self.answers.recv().await
+        self.receiver.recv().await
     }
 }

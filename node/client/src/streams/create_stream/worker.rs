@@ -7,7 +7,7 @@ use futures::{StreamExt, stream};
 use prost::Message as _;
 use sandkeeper_proto::v1::create_sandboxes_request::Message as Outgoing;
 use sandkeeper_proto::v1::create_sandboxes_response::Message as Incoming;
-use sandkeeper_proto::v1::streamed_answer::Result as AnswerResult;
+use sandkeeper_proto::v1::streamed_answer::Result as StreamedResult;
 use sandkeeper_proto::{MAX_MESSAGE_BYTES, Reason, v1};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep_until, timeout};
@@ -15,16 +15,16 @@ use tonic::{Code, Streaming};
 use uuid::Uuid;
 
 use super::{CreateAnswer, QUEUE};
-use crate::attempts::{Attempts, SHARE_OF_ONE_TRY, SHORTEST_TRY};
 use crate::client::{Client, Retry, Span};
-use crate::connections::CallSlot;
 use crate::error::{ClientError, Refusal, ServerFailure, ServerFailureKind};
 use crate::failure::{Failure, MAX_RETRY_DELAY};
+use crate::retry::attempts::{ATTEMPTS_PER_DEADLINE, Attempts, SHORTEST_ATTEMPT};
+use crate::transport::connections::{CallSlot, Lease};
 
 /// The pause before an undecided create is resent, unless the server suggests one.
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
 /// The servers' message size limit, less the envelope.
-const LONGEST_CREATE: usize = MAX_MESSAGE_BYTES - 1024;
+const MAX_CREATE_BYTES: usize = MAX_MESSAGE_BYTES - 1024;
 /// A server that is silent for this long may be partitioned, however long the caller's deadline is.
 const LONGEST_SILENCE: Duration = Duration::from_secs(15);
 
@@ -32,7 +32,7 @@ const LONGEST_SILENCE: Duration = Duration::from_secs(15);
 pub(super) type Create = Result<v1::CreateSandboxRequest, ClientError>;
 
 /// A create without a response.
-struct Unanswered {
+struct PendingCreate {
     create: v1::CreateSandboxRequest,
     since: Instant,
     /// [`Worker::unread`] at that time.
@@ -59,14 +59,14 @@ pub(super) struct Worker {
     namespace: String,
     identity: Identity,
     creates: mpsc::Receiver<Create>,
-    answers: mpsc::Sender<Result<CreateAnswer, ClientError>>,
+    responses: mpsc::Sender<Result<CreateAnswer, ClientError>>,
     /// How many creates have come from the caller.
     received: u64,
     /// The highest sequence whose send was attempted.
     sent: u64,
     /// Whether the caller has finished sending.
     finished: bool,
-    unanswered: BTreeMap<u64, Unanswered>,
+    pending: BTreeMap<u64, PendingCreate>,
     /// How many of them a healthy server responds to immediately.
     urgent: usize,
     /// Responses that the caller has not read.
@@ -78,10 +78,10 @@ pub(super) struct Worker {
 }
 
 /// How long the server may take to close a finished stream.
-const END: Duration = Duration::from_secs(1);
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// An open stream.
-struct Open {
+struct OpenStream {
     server: usize,
     outbound: mpsc::Sender<v1::CreateSandboxesRequest>,
     inbound: Streaming<v1::CreateSandboxesResponse>,
@@ -90,21 +90,21 @@ struct Open {
     /// Sequences that are to be sent.
     to_send: VecDeque<u64>,
     /// Sequences to resend, with the time at which each is due.
-    later: BTreeSet<(Instant, u64)>,
+    retries: BTreeSet<(Instant, u64)>,
     /// Whether it has delivered a response.
-    useful: bool,
+    has_responded: bool,
     /// When it last delivered one, or was last idle.
-    heard: Instant,
+    last_heard: Instant,
 }
 
-impl Open {
+impl OpenStream {
     /// Closes the stream cleanly, so that the cluster forgets this client sooner than one that was cut off.
     async fn end(self) {
-        let Self { outbound, mut inbound, _slot: place, .. } = self;
+        let Self { outbound, mut inbound, _slot: slot, .. } = self;
         drop(outbound);
         // A timeout has the same effect as being cut off.
-        let _ = timeout(END, async { while let Some(Ok(_)) = inbound.next().await {} }).await;
-        drop(place);
+        let _ = timeout(CLOSE_TIMEOUT, async { while let Some(Ok(_)) = inbound.next().await {} }).await;
+        drop(slot);
     }
 }
 
@@ -113,18 +113,18 @@ impl Worker {
         client: Client,
         namespace: String,
         creates: mpsc::Receiver<Create>,
-        answers: mpsc::Sender<Result<CreateAnswer, ClientError>>,
+        responses: mpsc::Sender<Result<CreateAnswer, ClientError>>,
     ) -> Self {
         Self {
             client,
             namespace,
             identity: Identity::new(0),
             creates,
-            answers,
+            responses,
             received: 0,
             sent: 0,
             finished: false,
-            unanswered: BTreeMap::new(),
+            pending: BTreeMap::new(),
             urgent: 0,
             ready: VecDeque::new(),
             unread: Duration::ZERO,
@@ -134,24 +134,24 @@ impl Worker {
 
     /// Runs until every create has a response, the stream fails for good, or the caller stops receiving.
     pub(super) async fn run(mut self) {
-        let answers = self.answers.clone();
+        let responses = self.responses.clone();
         let mut stream = None;
         tokio::select! {
             () = self.work(&mut stream) => {}
-            () = answers.closed() => {}
+            () = responses.closed() => {}
         }
-        if let Some(open) = stream.filter(|_| self.unanswered.is_empty()) {
+        if let Some(open) = stream.filter(|_| self.pending.is_empty()) {
             open.end().await;
         }
     }
 
     /// `stream` holds the open stream, if any.
-    async fn work(&mut self, stream: &mut Option<Open>) {
+    async fn work(&mut self, stream: &mut Option<OpenStream>) {
         let client = self.client.clone();
         let mut attempts = Attempts::new(&client);
         loop {
-            if self.unanswered.is_empty() {
-                if !self.wants_stream().await {
+            if self.pending.is_empty() {
+                if !self.wait_for_create().await {
                     return;
                 }
                 // The deadline starts when there is something to send.
@@ -161,7 +161,7 @@ impl Worker {
                 Ok(open) => {
                     let open = stream.insert(open);
                     let Some(failed) = self.serve(open).await else { return };
-                    if open.useful {
+                    if open.has_responded {
                         attempts.server = open.server;
                         attempts.restart();
                     }
@@ -171,17 +171,18 @@ impl Worker {
                 Err(failed) => failed,
             };
             let failed = superseded_by_itself(failed);
-            if self.restart(&failed) {
+            let has_new_id = self.renew_id_if_forgotten(&failed);
+            if has_new_id {
                 continue;
             }
-            if self.unanswered.is_empty() && !matches!(failed, Failure::Refused(_)) {
+            if self.pending.is_empty() && !matches!(failed, Failure::Refused(_)) {
                 // Nothing is pending. The next create opens a new stream.
                 continue;
             }
             if let Err(error) = attempts.failed(failed, Retry::SameId).await {
                 for last in self.ready.drain(..).map(Ok).chain([Err(error)]) {
                     // The caller may have gone.
-                    let _ = self.answers.send(last).await;
+                    let _ = self.responses.send(last).await;
                 }
                 return;
             }
@@ -189,16 +190,16 @@ impl Worker {
     }
 
     /// Waits until there is something to send. Returns `false` if there never will be.
-    async fn wants_stream(&mut self) -> bool {
-        while self.unanswered.is_empty() {
-            while let Some(answer) = self.ready.pop_front() {
-                if self.answers.send(Ok(answer)).await.is_err() {
+    async fn wait_for_create(&mut self) -> bool {
+        while self.pending.is_empty() {
+            while let Some(response) = self.ready.pop_front() {
+                if self.responses.send(Ok(response)).await.is_err() {
                     return false;
                 }
             }
             match self.creates.recv().await {
                 Some(create) => {
-                    self.take(create);
+                    self.enqueue(create);
                 }
                 None => return false,
             }
@@ -206,34 +207,35 @@ impl Worker {
         true
     }
 
-    fn take(&mut self, create: Create) -> u64 {
+    /// Returns the sequence number of the create.
+    fn enqueue(&mut self, create: Create) -> u64 {
         self.received += 1;
         let create = match create.and_then(within_size_limit) {
             Ok(create) => create,
             Err(error) => {
-                self.keep(CreateAnswer { sequence: self.received, result: Err(error) });
+                self.buffer(CreateAnswer { sequence: self.received, result: Err(error) });
                 return self.received;
             }
         };
         self.urgent += usize::from(is_urgent(&create));
-        self.unanswered
-            .insert(self.received, Unanswered { create, since: Instant::now(), unread: self.unread });
+        self.pending
+            .insert(self.received, PendingCreate { create, since: Instant::now(), unread: self.unread });
         self.received
     }
 
-    /// Switches to a new ID if the cluster forgot this client while it had nothing in flight.
-    fn restart(&mut self, failed: &Failure) -> bool {
+    /// Switches to a new ID if the cluster forgot this client while it had nothing in flight. Returns whether it did.
+    fn renew_id_if_forgotten(&mut self, failed: &Failure) -> bool {
         let forgotten = matches!(failed, Failure::Refused(ClientError::Refused(refusal))
             if refusal.known_reason() == Reason::StreamForgotten);
-        let unsent = self.unanswered.keys().next().is_none_or(|first| *first > self.sent);
+        let unsent = self.pending.keys().next().is_none_or(|first| *first > self.sent);
         if forgotten && unsent {
-            let first = self.unanswered.keys().next().copied().unwrap_or(self.received + 1);
+            let first = self.pending.keys().next().copied().unwrap_or(self.received + 1);
             self.identity = Identity::new(first - 1);
         }
         forgotten && unsent
     }
 
-    async fn open(&mut self, attempts: &Attempts<'_>) -> Result<Open, Failure> {
+    async fn open(&mut self, attempts: &Attempts<'_>) -> Result<OpenStream, Failure> {
         let server = self.client.server(attempts.server).clone();
         let budget = attempts.budget(Span::Stream);
         let (outbound, mut receiver) = mpsc::channel(QUEUE);
@@ -244,16 +246,17 @@ impl Worker {
             acknowledged_below: if self.identity.used { self.acknowledged_below() } else { 0 },
         };
         let open = v1::CreateSandboxesRequest { message: Some(Outgoing::Open(open)) };
-        let (channel, place) = server.connections.take();
+        let Lease { channel, slot } = server.connections.lease();
         let channel = self.client.metadata.attach(channel);
         let opening = async {
             let _ = outbound.send(open).await;
             let requests = stream::poll_fn(move |context| receiver.poll_recv(context));
-            let answer = crate::stubs::sandbox(channel).create_sandboxes(requests).await;
-            let mut inbound = answer.map_err(|status| Failure::of(&server.address, &status))?.into_inner();
+            let response = crate::transport::stubs::sandbox(channel).create_sandboxes(requests).await;
+            let mut inbound =
+                response.map_err(|status| Failure::from_status(&server.address, &status))?.into_inner();
             let first = inbound.next().await.transpose();
             match first
-                .map_err(|status| Failure::of(&server.address, &status))?
+                .map_err(|status| Failure::from_status(&server.address, &status))?
                 .and_then(|first| first.message)
             {
                 Some(Incoming::Opened(opened)) => Ok((inbound, opened.window)),
@@ -262,71 +265,81 @@ impl Worker {
         };
         let opened = timeout(budget, opening).await;
         let (inbound, window) = opened.map_err(|_| Failure::timed_out(&server.address, budget))??;
-        let to_send = self.unanswered.keys().copied().collect();
-        let server = attempts.server;
-        let later = BTreeSet::new();
-        let heard = Instant::now();
-        Ok(Open { server, outbound, inbound, _slot: place, window, to_send, later, useful: false, heard })
+        // The cluster deduplicates, so every pending create is sent again.
+        let to_send = self.pending.keys().copied().collect();
+        Ok(OpenStream {
+            server: attempts.server,
+            outbound,
+            inbound,
+            _slot: slot,
+            window,
+            to_send,
+            retries: BTreeSet::new(),
+            has_responded: false,
+            last_heard: Instant::now(),
+        })
     }
 
     /// Sends and receives until the stream breaks, and returns the failure. Returns `None` if the work is done or the
     /// caller has gone.
-    async fn serve(&mut self, open: &mut Open) -> Option<Failure> {
-        let answers = self.answers.clone();
+    async fn serve(&mut self, open: &mut OpenStream) -> Option<Failure> {
+        let responses = self.responses.clone();
         let outbound = open.outbound.clone();
-        let idle_timeout = (self.client.deadline() / SHARE_OF_ONE_TRY).clamp(SHORTEST_TRY, LONGEST_SILENCE);
+        let idle_timeout =
+            (self.client.deadline() / ATTEMPTS_PER_DEADLINE).clamp(SHORTEST_ATTEMPT, LONGEST_SILENCE);
         let address = self.client.server(open.server).address.clone();
         loop {
-            if self.finished && self.unanswered.is_empty() && self.ready.is_empty() {
+            if self.finished && self.pending.is_empty() && self.ready.is_empty() {
                 return None;
             }
             let next = self.received + 1 - self.identity.after;
             // Locally refused creates take no window slot, but their responses also wait for the caller.
-            let has_room = self.ready.len() < 2 * QUEUE && next < self.acknowledged_below() + open.window;
-            let next_retry = open.later.first().map(|(at, _)| *at);
+            let has_capacity = self.ready.len() < 2 * QUEUE && next < self.acknowledged_below() + open.window;
+            let next_retry = open.retries.first().map(|(at, _)| *at);
             tokio::select! {
-                create = self.creates.recv(), if !self.finished && has_room && open.to_send.len() < QUEUE => {
+                create = self.creates.recv(), if !self.finished && has_capacity && open.to_send.len() < QUEUE => {
                     match create {
                         Some(create) => {
                             if self.urgent == 0 {
-                                open.heard = Instant::now();
+                                open.last_heard = Instant::now();
                             }
-                            open.to_send.push_back(self.take(create));
+                            let sequence = self.enqueue(create);
+                            open.to_send.push_back(sequence);
                         }
                         None => self.finished = true,
                     }
                 }
-                place = outbound.reserve(), if !open.to_send.is_empty() => {
-                    let Ok(place) = place else { return Some(ended(&address)) };
-                    if let Some(message) = open.to_send.pop_front().and_then(|sequence| self.message(sequence)) {
-                        place.send(message);
+                permit = outbound.reserve(), if !open.to_send.is_empty() => {
+                    let Ok(permit) = permit else { return Some(ended(&address)) };
+                    if let Some(message) = open.to_send.pop_front().and_then(|sequence| self.prepare_send(sequence)) {
+                        permit.send(message);
                     }
                 }
                 message = open.inbound.next(), if self.ready.len() < QUEUE => match message {
-                    Some(Ok(v1::CreateSandboxesResponse { message: Some(Incoming::Answer(answer)) })) => {
-                        self.answered(answer, open, &address);
+                    Some(Ok(v1::CreateSandboxesResponse { message: Some(Incoming::Answer(response)) })) => {
+                        self.handle_response(response, open, &address);
                     }
                     Some(Ok(_)) | None => return Some(ended(&address)),
-                    Some(Err(status)) => return Some(Failure::of(&address, &status)),
+                    Some(Err(status)) => return Some(Failure::from_status(&address, &status)),
                 },
-                place = answers.reserve(), if !self.ready.is_empty() => {
-                    let place = place.ok()?;
+                permit = responses.reserve(), if !self.ready.is_empty() => {
+                    let permit = permit.ok()?;
                     if self.ready.len() <= QUEUE
                         && let Some(since) = self.full_since.take()
                     {
                         // The silence was caused by the caller not reading.
-                        open.heard = Instant::now();
+                        open.last_heard = Instant::now();
                         self.unread += since.elapsed();
                     }
-                    if let Some(answer) = self.ready.pop_front() {
-                        place.send(Ok(answer));
+                    if let Some(response) = self.ready.pop_front() {
+                        permit.send(Ok(response));
                     }
                 }
                 () = sleep_until(next_retry.unwrap_or_else(Instant::now)), if next_retry.is_some() => {
-                    open.to_send.extend(open.later.pop_first().map(|(_, sequence)| sequence));
+                    open.to_send.extend(open.retries.pop_first().map(|(_, sequence)| sequence));
                 }
                 // The server may be partitioned or hung, so try another.
-                () = sleep_until(open.heard + idle_timeout), if self.urgent > 0 && self.ready.len() < QUEUE => {
+                () = sleep_until(open.last_heard + idle_timeout), if self.urgent > 0 && self.ready.len() < QUEUE => {
                     return Some(Failure::timed_out(&address, idle_timeout));
                 }
             }
@@ -335,12 +348,13 @@ impl Worker {
 
     /// The lowest sequence number without a response, as the cluster counts.
     fn acknowledged_below(&self) -> u64 {
-        self.unanswered.keys().next().copied().unwrap_or(self.received + 1) - self.identity.after
+        self.pending.keys().next().copied().unwrap_or(self.received + 1) - self.identity.after
     }
 
-    fn message(&mut self, sequence: u64) -> Option<v1::CreateSandboxesRequest> {
+    /// The message for a create, which counts as sent from now on. `None` if it has a response already.
+    fn prepare_send(&mut self, sequence: u64) -> Option<v1::CreateSandboxesRequest> {
         let acknowledged_below = self.acknowledged_below();
-        let create = Some(self.unanswered.get(&sequence)?.create.clone());
+        let create = Some(self.pending.get(&sequence)?.create.clone());
         self.identity.used = true;
         self.sent = self.sent.max(sequence);
         let sequence = sequence - self.identity.after;
@@ -349,19 +363,20 @@ impl Worker {
     }
 
     /// Passes a response to the caller, or schedules a retry.
-    fn answered(&mut self, answer: v1::StreamedAnswer, open: &mut Open, address: &str) {
-        let sequence = answer.sequence + self.identity.after;
-        let Some(known) = self.unanswered.get(&sequence) else { return };
-        let result = match answer.result {
-            Some(AnswerResult::Created(created)) => Ok(created),
-            Some(AnswerResult::Refusal(wire)) => {
-                let refusal = Refusal::of_stream(address, wire);
-                if passes(&refusal) {
+    fn handle_response(&mut self, response: v1::StreamedAnswer, open: &mut OpenStream, address: &str) {
+        let sequence = response.sequence + self.identity.after;
+        let Some(known) = self.pending.get(&sequence) else { return };
+        let result = match response.result {
+            Some(StreamedResult::Created(created)) => Ok(created),
+            Some(StreamedResult::Refusal(wire)) => {
+                let refusal = Refusal::from_stream(address, wire);
+                if is_transient(&refusal) {
                     let delay = refusal.retry_after.unwrap_or(RETRY_PAUSE);
+                    // Time in which the caller did not read is not counted against the deadline.
                     let waited =
                         known.since.elapsed().saturating_sub(self.unread.saturating_sub(known.unread));
                     if waited + delay < self.client.deadline() {
-                        open.later.insert((Instant::now() + delay, sequence));
+                        open.retries.insert((Instant::now() + delay, sequence));
                         return;
                     }
                     Err(too_late(&self.client, refusal))
@@ -373,16 +388,16 @@ impl Worker {
                 Err(ClientError::refused(address, &tonic::Status::data_loss("the response has no result")))
             }
         };
-        open.useful = true;
-        open.heard = Instant::now();
+        open.has_responded = true;
+        open.last_heard = Instant::now();
         self.urgent -= usize::from(is_urgent(&known.create));
-        self.unanswered.remove(&sequence);
-        self.keep(CreateAnswer { sequence, result });
+        self.pending.remove(&sequence);
+        self.buffer(CreateAnswer { sequence, result });
     }
 
     /// Buffers a response until the caller reads it. Receiving pauses while the buffer is full.
-    fn keep(&mut self, answer: CreateAnswer) {
-        self.ready.push_back(answer);
+    fn buffer(&mut self, response: CreateAnswer) {
+        self.ready.push_back(response);
         if self.ready.len() >= QUEUE {
             self.full_since.get_or_insert_with(Instant::now);
         }
@@ -403,10 +418,11 @@ fn superseded_by_itself(failed: Failure) -> Failure {
 
 /// An oversized create would fail the stream, and every other create on it.
 fn within_size_limit(create: v1::CreateSandboxRequest) -> Create {
-    if create.encoded_len() <= LONGEST_CREATE {
+    if create.encoded_len() <= MAX_CREATE_BYTES {
         return Ok(create);
     }
-    let status = tonic::Status::invalid_argument(format!("a create must be at most {LONGEST_CREATE} bytes"));
+    let status =
+        tonic::Status::invalid_argument(format!("a create must be at most {MAX_CREATE_BYTES} bytes"));
     Err(ClientError::refused("the client", &status))
 }
 
@@ -416,7 +432,7 @@ fn is_urgent(create: &v1::CreateSandboxRequest) -> bool {
 }
 
 /// Whether the same create may succeed shortly.
-fn passes(refusal: &Refusal) -> bool {
+fn is_transient(refusal: &Refusal) -> bool {
     match refusal.code {
         Code::Unavailable | Code::DeadlineExceeded | Code::Cancelled => true,
         Code::ResourceExhausted => refusal.retry_after.is_some_and(|delay| delay <= MAX_RETRY_DELAY),
@@ -447,7 +463,7 @@ mod tests {
     fn refused(reason: &str) -> Failure {
         let details = ErrorDetails::with_error_info(reason, "sandkeeper", []);
         let status = Status::with_error_details(Code::FailedPrecondition, "no", details);
-        Failure::of("n1", &status)
+        Failure::from_status("n1", &status)
     }
 
     /// An oversized create is refused locally, and the others proceed.
@@ -455,16 +471,16 @@ mod tests {
     async fn an_oversized_create_is_not_sent() {
         let client = Client::builder().servers(["n1:1"]).build().unwrap();
         let (_creates, receiver) = mpsc::channel(1);
-        let (answers, _receiver) = mpsc::channel(1);
-        let mut worker = Worker::new(client, String::new(), receiver, answers);
-        worker.take(Ok(v1::CreateSandboxRequest {
-            args: vec!["x".repeat(LONGEST_CREATE)],
+        let (responses, _receiver) = mpsc::channel(1);
+        let mut worker = Worker::new(client, String::new(), receiver, responses);
+        worker.enqueue(Ok(v1::CreateSandboxRequest {
+            args: vec!["x".repeat(MAX_CREATE_BYTES)],
             ..Default::default()
         }));
-        worker.take(Ok(v1::CreateSandboxRequest::default()));
+        worker.enqueue(Ok(v1::CreateSandboxRequest::default()));
         let refused = worker.ready.pop_front().unwrap();
         assert!(refused.sequence == 1 && refused.result.unwrap_err().to_string().contains("at most"));
-        assert!(worker.message(1).is_none() && worker.message(2).is_some());
+        assert!(worker.prepare_send(1).is_none() && worker.prepare_send(2).is_some());
     }
 
     /// A client may be idle for longer than the cluster remembers it. It can then take a new ID safely, unless a sent
@@ -473,22 +489,27 @@ mod tests {
     async fn a_client_forgotten_while_idle_takes_a_new_id() {
         let client = Client::builder().servers(["n1:1"]).build().unwrap();
         let (_creates, receiver) = mpsc::channel(1);
-        let (answers, _receiver) = mpsc::channel(1);
-        let mut worker = Worker::new(client, String::new(), receiver, answers);
+        let (responses, _receiver) = mpsc::channel(1);
+        let mut worker = Worker::new(client, String::new(), receiver, responses);
         for number in 1..=3 {
-            worker.take(Ok(v1::CreateSandboxRequest::default()));
-            assert!(worker.message(number).is_some());
+            worker.enqueue(Ok(v1::CreateSandboxRequest::default()));
+            assert!(worker.prepare_send(number).is_some());
         }
         let before = worker.identity.client_id;
-        assert!(!worker.restart(&refused("STREAM_FORGOTTEN")), "what was sent may have been made");
-        worker.unanswered.clear();
-        worker.take(Ok(v1::CreateSandboxRequest::default()));
-        assert!(!worker.restart(&refused("STREAM_SUPERSEDED")));
-        assert!(matches!(superseded_by_itself(refused("STREAM_SUPERSEDED")), Failure::Transient { .. }));
+        assert!(
+            !worker.renew_id_if_forgotten(&refused("STREAM_FORGOTTEN")),
+            "what was sent may have been made"
+        );
+        worker.pending.clear();
+        worker.enqueue(Ok(v1::CreateSandboxRequest::default()));
+        assert!(!worker.renew_id_if_forgotten(&refused("STREAM_SUPERSEDED")));
+        assert!(matches!(superseded_by_itself(refused("STREAM_SUPERSEDED")), Failure::Transient(_)));
         assert_eq!(worker.identity.client_id, before);
-        assert!(worker.restart(&refused("STREAM_FORGOTTEN")));
+        assert!(worker.renew_id_if_forgotten(&refused("STREAM_FORGOTTEN")));
         assert_ne!(worker.identity.client_id, before);
-        let Some(Outgoing::Create(create)) = worker.message(4).unwrap().message else { panic!("a create") };
+        let Some(Outgoing::Create(create)) = worker.prepare_send(4).unwrap().message else {
+            panic!("a create")
+        };
         assert_eq!((create.sequence, create.acknowledged_below), (1, 1), "the new client counts from 1");
     }
 }

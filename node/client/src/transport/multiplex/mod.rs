@@ -22,10 +22,10 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tonic::{Code, Status};
 
-use self::sessions::Sessions;
-use crate::connections::Server;
+use self::sessions::{Choice, Sessions};
+use super::connections::{Lease, Served, Server};
+use super::metadata::{Metadata, WriteMetadata};
 use crate::failure::Failure;
-use crate::metadata::Metadata;
 use crate::v1;
 
 /// The sessions of a client and its clones. They end when it is dropped.
@@ -59,16 +59,17 @@ impl Multiplexer {
     }
 
     /// The server that concurrent writes go to, if they prefer the leader.
-    pub(crate) fn server(&self, usual_server: usize) -> usize {
-        self.sessions.choose(usual_server, true).map_or(usual_server, |(server, _)| server)
+    pub(crate) fn choose_server(&self, usual_server: usize) -> usize {
+        self.sessions.choose(usual_server, true).map_or(usual_server, |choice| choice.server)
     }
 
     /// Returns `None` if this caller must make plain calls.
     pub(crate) fn begin<'a>(&'a self, caller: &'a Metadata) -> Option<Write<'a>> {
-        caller.may_multiplex().then(|| {
-            self.in_progress.fetch_add(1, Ordering::Relaxed);
-            Write { multiplexer: self, caller }
-        })
+        if !caller.may_multiplex() {
+            return None;
+        }
+        self.in_progress.fetch_add(1, Ordering::Relaxed);
+        Some(Write { multiplexer: self, caller })
     }
 }
 
@@ -103,13 +104,13 @@ impl Write<'_> {
         path: &str,
         request: Bytes,
         budget: Duration,
-    ) -> Option<(usize, Result<Bytes, Failure>)> {
+    ) -> Option<Served<Result<Bytes, Failure>>> {
         if self.is_alone() || budget.is_zero() || request.len() > MAX_WRITE_BYTES {
             return None;
         }
         let Multiplexer { servers, owner, sessions, succeeded, .. } = self.multiplexer;
-        let (server, session) = sessions.choose(usual_server, prefers_leader)?;
-        let (metadata, finish) = self.caller.of_write(path, budget);
+        let Choice { server, session } = sessions.choose(usual_server, prefers_leader)?;
+        let WriteMetadata { entries: metadata, finish } = self.caller.begin_write(path, budget);
         let pending =
             session.send(v1::MultiplexedWrite { sequence: 0, method: path.to_owned(), metadata, request })?;
         let address = &servers[server].address;
@@ -118,7 +119,7 @@ impl Write<'_> {
                 if let Some(finish) = finish {
                     finish(response.as_ref().map_or_else(Status::code, |_| Code::Ok));
                 }
-                response.map_err(|status| Failure::of(address, &status))
+                response.map_err(|status| Failure::from_status(address, &status))
             }
             Err(_) => Err(Failure::timed_out(address, budget)),
         };
@@ -131,11 +132,11 @@ impl Write<'_> {
             Err(_) if self.caller.is_guest_of(owner.as_ref()) => {}
             Err(_) => sessions.note_failure(),
         }
-        Some((server, outcome))
+        Some(Served { server, response: outcome })
     }
 
-    /// Opens the missing sessions, if other writes are in progress.
-    pub(crate) fn succeeded(&self) {
+    /// Opens the missing sessions, if other writes are in progress. Call it after this one has succeeded.
+    pub(crate) fn open_sessions(&self) {
         let Multiplexer { servers, owner, sessions, runtime, stop, .. } = self.multiplexer;
         while !self.is_alone()
             && let Some(server) = sessions.take_closed()
@@ -145,7 +146,7 @@ impl Write<'_> {
             let sessions = Arc::clone(sessions);
             let connections = servers[server].connections.clone();
             runtime.spawn(stop.clone().run_until_cancelled_owned(async move {
-                let (channel, _slot) = connections.take();
+                let Lease { channel, slot: _slot } = connections.lease();
                 sessions.run(server, metadata.attach(channel), is_borrowed).await;
             }));
         }

@@ -132,7 +132,13 @@ impl Pending<'_> {
 impl Drop for Pending<'_> {
     fn drop(&mut self) {
         let mut writes = self.session.writes.lock();
-        if writes.callers.remove(&self.sequence).is_some() && writes.unsent.remove(&self.sequence).is_none() {
+        let was_waiting = writes.callers.remove(&self.sequence).is_some();
+        if !was_waiting {
+            return;
+        }
+        // The server must hear of the cancellation only if it has got the write.
+        let was_sent = writes.unsent.remove(&self.sequence).is_none();
+        if was_sent {
             writes.cancelled.push(self.sequence);
             self.session.has_news.notify_one();
         }

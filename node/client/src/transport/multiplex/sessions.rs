@@ -8,19 +8,26 @@ use tokio::time::{Instant, sleep, timeout};
 use tonic::{Code, Status};
 
 use super::session::Session;
-use crate::metadata::Transport;
-use crate::{stubs, v1};
+use crate::transport::metadata::Transport;
+use crate::transport::stubs;
+use crate::v1;
 
 /// How long a server may take to send its first response. A proxy that buffers streams never passes it on.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a server is left alone after its session or one of its writes has failed.
-const PAUSE: Duration = Duration::from_secs(1);
-/// The same after it has refused a session.
+const PAUSE_AFTER_FAILURE: Duration = Duration::from_secs(1);
+/// How long a server is left alone after it has refused a session.
 const PAUSE_AFTER_REFUSAL: Duration = Duration::from_secs(30);
 /// Sessions are closed after at least this long without concurrent writes.
-const IDLE: Duration = Duration::from_secs(5);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(super) struct Sessions(Mutex<State>);
+
+/// The session for a write, and the index of its server.
+pub(super) struct Choice {
+    pub(super) server: usize,
+    pub(super) session: Arc<Session>,
+}
 
 struct State {
     /// By the index of the server.
@@ -53,19 +60,20 @@ impl Sessions {
     }
 
     /// The session of the leader if possible, or else that of the `usual` server.
-    pub(super) fn choose(&self, usual: usize, prefers_leader: bool) -> Option<(usize, Arc<Session>)> {
-        let (now, mut state) = (Instant::now(), self.0.lock());
+    pub(super) fn choose(&self, usual: usize, prefers_leader: bool) -> Option<Choice> {
+        let now = Instant::now();
+        let mut state = self.0.lock();
         state.last_used = now;
         // Only a second session can report that a frozen leader was replaced.
         let prefers_leader = prefers_leader && now >= state.prefers_leader_from && state.open().count() > 1;
         let leader = state.open().find(|(.., leader)| prefers_leader && leader.is_this_node);
         let (server, session, _) = leader.or_else(|| state.open().find(|(server, ..)| *server == usual))?;
-        Some((server, Arc::clone(session)))
+        Some(Choice { server, session: Arc::clone(session) })
     }
 
     /// Lets writes follow the ordinary failover for a moment. Each node has its own limits, and may have its own fault.
     pub(super) fn note_failure(&self) {
-        self.0.lock().prefers_leader_from = Instant::now() + PAUSE;
+        self.0.lock().prefers_leader_from = Instant::now() + PAUSE_AFTER_FAILURE;
     }
 
     /// Returns a server that should have a session and has none. The caller must [`Self::run`] one.
@@ -80,7 +88,8 @@ impl Sessions {
     /// Runs a session until it fails or is not needed any more. If its credentials are borrowed from one caller, a refusal
     /// says nothing about the next caller's.
     pub(super) async fn run(&self, server: usize, transport: Transport, is_borrowed: bool) {
-        let mut running = Running { sessions: self, server, session: Arc::default(), pause: PAUSE };
+        let mut running =
+            Running { sessions: self, server, session: Arc::default(), pause: PAUSE_AFTER_FAILURE };
         running.pause = tokio::select! {
             Err(status) = self.exchange(server, &running.session, transport) => {
                 tracing::debug!(server, %status, "write session ended");
@@ -88,10 +97,10 @@ impl Sessions {
                     Code::Unimplemented | Code::DeadlineExceeded => PAUSE_AFTER_REFUSAL,
                     Code::ResourceExhausted | Code::PermissionDenied | Code::Unauthenticated
                         if !is_borrowed => PAUSE_AFTER_REFUSAL,
-                    _ => PAUSE,
+                    _ => PAUSE_AFTER_FAILURE,
                 }
             }
-            () = running.session.closed() => PAUSE,
+            () = running.session.closed() => PAUSE_AFTER_FAILURE,
             () = self.until_idle() => Duration::ZERO,
         };
     }
@@ -132,9 +141,11 @@ impl Sessions {
 
     async fn until_idle(&self) {
         loop {
-            sleep(IDLE).await;
+            sleep(IDLE_TIMEOUT).await;
             let state = self.0.lock();
-            if state.last_used.elapsed() >= IDLE && state.open().all(|(_, session, _)| session.is_empty()) {
+            if state.last_used.elapsed() >= IDLE_TIMEOUT
+                && state.open().all(|(_, session, _)| session.is_empty())
+            {
                 return;
             }
         }
@@ -167,7 +178,7 @@ mod tests {
         let sessions = Sessions::new(2);
         let leader = Arc::<Session>::default();
         let follower = Arc::default();
-        let chosen = || sessions.choose(1, true).map(|(server, _)| server);
+        let chosen = || sessions.choose(1, true).map(|choice| choice.server);
         sessions.note_leader(0, &leader, v1::KnownLeader { term: 3, is_this_node: true });
         assert_eq!(chosen(), None);
         sessions.note_leader(1, &follower, v1::KnownLeader { term: 3, is_this_node: false });
