@@ -28,9 +28,15 @@ pub enum Owner {
 }
 
 #[derive(Clone, Copy, Debug)]
+pub(crate) struct Ids {
+    pub uid: u32,
+    pub gid: u32,
+}
+
+#[derive(Clone, Copy, Debug)]
 pub(crate) struct Attributes {
-    /// The user id and group id. `None` leaves them unchanged.
-    pub owner: Option<(u32, u32)>,
+    /// `None` leaves it unchanged.
+    pub owner: Option<Ids>,
     pub mode: u32,
     /// In Unix seconds. `None` leaves it unchanged.
     pub modified: Option<i64>,
@@ -38,25 +44,27 @@ pub(crate) struct Attributes {
 
 impl Attributes {
     /// Reads a header. Only the bits in `mode_mask` are kept.
-    pub fn of(header: &Header, owner: Owner, mode_mask: u32) -> io::Result<Self> {
+    pub fn from_header(header: &Header, owner: Owner, mode_mask: u32) -> io::Result<Self> {
         let owner = match owner {
             Owner::Current => None,
-            Owner::Fixed { uid, gid } => Some((checked_id(uid.into())?, checked_id(gid.into())?)),
-            Owner::Recorded => Some((checked_id(header.uid()?)?, checked_id(header.gid()?)?)),
+            Owner::Fixed { uid, gid } => {
+                Some(Ids { uid: checked_id(uid.into())?, gid: checked_id(gid.into())? })
+            }
+            Owner::Recorded => Some(Ids { uid: checked_id(header.uid()?)?, gid: checked_id(header.gid()?)? }),
         };
         let modified = header.mtime().ok().map(u64::cast_signed);
         Ok(Self { owner, mode: header.mode()? & mode_mask, modified })
     }
 
     /// For a directory that the stream needs but does not list.
-    pub fn of_implied_directory(owner: Owner) -> Self {
-        let owner = if let Owner::Fixed { uid, gid } = owner { Some((uid, gid)) } else { None };
+    pub fn for_implied_directory(owner: Owner) -> Self {
+        let owner = if let Owner::Fixed { uid, gid } = owner { Some(Ids { uid, gid }) } else { None };
         Self { owner, mode: 0o755, modified: None }
     }
 
     pub fn apply(&self, file: &File) -> io::Result<()> {
         // The owner comes first, because changing it clears the setuid and setgid bits.
-        if let Some((uid, gid)) = self.owner {
+        if let Some(Ids { uid, gid }) = self.owner {
             fchown(file, Some(uid), Some(gid)).map_err(|error| cannot_own(uid, gid, &error))?;
         }
         file.set_permissions(Permissions::from_mode(self.mode))?;
@@ -64,7 +72,7 @@ impl Attributes {
     }
 
     pub fn apply_to_link(&self, directory: BorrowedFd<'_>, name: &OsStr) -> io::Result<()> {
-        if let Some((uid, gid)) = self.owner {
+        if let Some(Ids { uid, gid }) = self.owner {
             let user = Some(Uid::from_raw(uid));
             let group = Some(Gid::from_raw(gid));
             chownat(directory, name, user, group, AtFlags::SYMLINK_NOFOLLOW)

@@ -12,7 +12,8 @@ pub struct ArchiveError {
 }
 
 impl ArchiveError {
-    pub(crate) fn of<E: Into<io::Error>>(action: &str, path: &Path) -> impl FnOnce(E) -> Self {
+    /// For `map_err`. The message is "cannot ACTION PATH".
+    pub(crate) fn cannot<E: Into<io::Error>>(action: &str, path: &Path) -> impl FnOnce(E) -> Self {
         move |source| Self { what: format!("cannot {action} {}", path.display()), source: source.into() }
     }
 

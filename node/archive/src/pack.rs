@@ -53,9 +53,9 @@ pub struct PackOptions {
 /// # Errors
 /// As for [`pack`].
 pub fn pack_with(path: &Path, to: impl Write, options: &PackOptions) -> Result<(), ArchiveError> {
-    let source = fs::canonicalize(path).map_err(ArchiveError::of("read", path))?;
+    let source = fs::canonicalize(path).map_err(ArchiveError::cannot("read", path))?;
     if !source.is_dir() && !source.is_file() {
-        return Err(ArchiveError::of("read", path)(io::Error::other(
+        return Err(ArchiveError::cannot("read", path)(io::Error::other(
             "it is not a regular file or a directory",
         )));
     }
@@ -63,7 +63,7 @@ pub fn pack_with(path: &Path, to: impl Write, options: &PackOptions) -> Result<(
     let mut packer = Packer {
         stream,
         linked: HashMap::new(),
-        takes_kernel: is_kernel(&source),
+        is_source_in_kernel: is_kernel(&source),
         allow_changes: options.allow_changes,
     };
     let mut waiting = vec![(source.clone(), PathBuf::from(top_level_name(path).unwrap_or(OsStr::new("."))))];
@@ -71,18 +71,21 @@ pub fn pack_with(path: &Path, to: impl Write, options: &PackOptions) -> Result<(
         match packer.add(&path, &name) {
             Ok(inside) => {
                 let name = name.strip_prefix(".").unwrap_or(&name);
+                // The last one is taken first, so this keeps the names sorted.
                 waiting.extend(inside.iter().rev().map(|entry| (path.join(entry), name.join(entry))));
             }
+            // It was removed since its directory was listed.
             Err(error) if error.kind() == ErrorKind::NotFound && path != source => {}
             Err(error) if options.allow_changes && has_other_type(&error) && path != source => {}
             Err(error) => {
+                // Closing the sink keeps the end marker out of the stream.
                 packer.stream.get_mut().0 = None;
-                return Err(ArchiveError::of("read", &path)(error));
+                return Err(ArchiveError::cannot("read", &path)(error));
             }
         }
     }
     let finished = packer.stream.into_inner().and_then(|mut sink| sink.flush());
-    finished.map_err(ArchiveError::of("write", Path::new("the stream")))
+    finished.map_err(ArchiveError::cannot("write", Path::new("the stream")))
 }
 
 /// The name of the first entry in the stream of `path`. `None` if the stream holds the contents of a directory, as for
@@ -116,7 +119,7 @@ impl<W: Write> Write for Sink<W> {
 struct Packer<W: Write> {
     stream: Builder<W>,
     /// Whether the source is in /proc or /sys.
-    takes_kernel: bool,
+    is_source_in_kernel: bool,
     allow_changes: bool,
     /// The first name of each file that has several, by device and inode.
     linked: HashMap<(u64, u64), PathBuf>,
@@ -128,7 +131,7 @@ impl<W: Write> Packer<W> {
         let metadata = fs::symlink_metadata(path)?;
         let mut inside = Vec::new();
         if metadata.is_dir() {
-            if self.takes_kernel || !is_kernel(path) {
+            if self.is_source_in_kernel || !is_kernel(path) {
                 inside =
                     fs::read_dir(path)?.map(|entry| Ok(entry?.file_name())).collect::<io::Result<_>>()?;
                 inside.sort_unstable();
@@ -161,12 +164,12 @@ impl<W: Write> Packer<W> {
         if !before.is_file() {
             return Err(if self.allow_changes { ErrorKind::NotFound.into() } else { changed() });
         }
-        if self.allow_changes && !self.takes_kernel && size <= MAX_UNSIZED_BYTES {
+        if self.allow_changes && !self.is_source_in_kernel && size <= MAX_UNSIZED_BYTES {
             let mut content = Vec::new();
             file.take(MAX_UNSIZED_BYTES).read_to_end(&mut content)?;
             return self.append(header_of(&before, content.len() as u64), name, &content[..]);
         }
-        if size == 0 || self.takes_kernel {
+        if size == 0 || self.is_source_in_kernel {
             let mut content = Vec::new();
             if file.take(MAX_UNSIZED_BYTES + 1).read_to_end(&mut content)? as u64 > MAX_UNSIZED_BYTES {
                 return Err(io::Error::other("it does not report its size, and is too large to buffer"));
@@ -266,14 +269,14 @@ mod tests {
     #[test]
     fn kernel_files_are_copied_only_when_named() {
         let random = Path::new("/proc/sys/kernel/random");
-        for takes_kernel in [false, true] {
+        for is_source_in_kernel in [false, true] {
             let mut packer = Packer {
                 stream: Builder::new(Vec::new()),
                 linked: HashMap::new(),
-                takes_kernel,
+                is_source_in_kernel,
                 allow_changes: false,
             };
-            assert_eq!(packer.add(random, Path::new("random")).unwrap().is_empty(), !takes_kernel);
+            assert_eq!(packer.add(random, Path::new("random")).unwrap().is_empty(), !is_source_in_kernel);
         }
         let mut stream = Vec::new();
         pack(&random.join("boot_id"), &mut stream).unwrap();

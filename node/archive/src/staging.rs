@@ -52,6 +52,12 @@ pub(crate) struct Directory {
     is_new: bool,
 }
 
+/// Where an entry of the copy is until the commit.
+pub(crate) struct Location {
+    pub directory: Directory,
+    pub name: OsString,
+}
+
 pub(crate) struct Staging {
     /// The absolute path of the destination.
     base: PathBuf,
@@ -103,8 +109,8 @@ impl Staging {
         }
         self.track(&directory.path)?;
         let found = fstat(&*directory.fd)?;
-        let me = geteuid();
-        if !me.is_root() && found.st_uid == me.as_raw() && found.st_mode & OWNER_ALL != OWNER_ALL {
+        let user = geteuid();
+        if !user.is_root() && found.st_uid == user.as_raw() && found.st_mode & OWNER_ALL != OWNER_ALL {
             fs::set_permissions(
                 self.absolute(&directory),
                 Permissions::from_mode(found.st_mode | OWNER_ALL),
@@ -112,7 +118,7 @@ impl Staging {
             self.unlocked.insert(directory.path.clone(), found.st_mode);
         }
         // A copy that merely passes through /home or /tmp must not lock their users out.
-        let new_uid = attributes.owner.map_or(me.as_raw(), |(uid, _)| uid);
+        let new_uid = attributes.owner.map_or(user.as_raw(), |owner| owner.uid);
         let is_own = found.st_uid == new_uid && found.st_mode & STICKY == 0;
         if directory.path == path && (is_own || self.owner == Owner::Recorded) {
             let owner = attributes.owner.filter(|_| self.owner == Owner::Recorded);
@@ -122,7 +128,7 @@ impl Staging {
     }
 
     /// Returns the directory and the unused name under which to create a file or link.
-    pub fn add_file(&mut self, path: &Path) -> io::Result<(Directory, OsString)> {
+    pub fn add_file(&mut self, path: &Path) -> io::Result<Location> {
         let (parent, name) = split(path);
         let directory = self.enter(parent)?;
         let name = match self.new_name(&directory, name) {
@@ -134,46 +140,49 @@ impl Staging {
         };
         // If a stream lists a path twice, the later entry wins.
         match unlinkat(&*directory.fd, &name, AtFlags::empty()) {
-            Ok(()) | Err(Errno::NOENT) => Ok((directory, name)),
+            Ok(()) | Err(Errno::NOENT) => Ok(Location { directory, name }),
             Err(error) => Err(error.into()),
         }
     }
 
     /// Returns where an earlier entry of this copy is now.
-    pub fn find(&mut self, path: &Path) -> io::Result<(Directory, OsString)> {
+    pub fn find(&mut self, path: &Path) -> io::Result<Location> {
         let (parent, name) = split(path);
         let directory = self.enter(parent)?;
         let name = self.new_name(&directory, name);
-        Ok((directory, name.ok_or_else(|| io::Error::other("it links to a file outside the archive"))?))
+        let name = name.ok_or_else(|| io::Error::other("it links to a file outside the archive"))?;
+        Ok(Location { directory, name })
     }
 
     /// Gives everything its final name, or nothing.
     pub fn commit(mut self) -> Result<(), ArchiveError> {
         // Children come first, because the mode of a directory may deny access to them.
         for (path, attributes) in self.new_directories.iter().rev() {
-            self.apply(path, attributes).map_err(ArchiveError::of("create a directory in", &self.base))?;
+            self.apply(path, attributes)
+                .map_err(ArchiveError::cannot("create a directory in", &self.base))?;
         }
         let mut done = Vec::new();
         for (path, staged) in &self.staged {
             let is_last = done.len() + 1 == self.staged.len();
-            match self.move_of(path, staged).and_then(|one| one.install(is_last)) {
+            match self.move_of(path, staged).and_then(|planned| planned.install(is_last)) {
                 Ok(how) => done.push(how),
                 Err(error) => {
                     for ((path, staged), how) in self.staged.iter().zip(done) {
                         // The first error is the one to report.
-                        let _ = self.move_of(path, staged).and_then(|one| one.undo(how));
+                        let _ = self.move_of(path, staged).and_then(|planned| planned.undo(how));
                     }
-                    return Err(ArchiveError::of("write", &self.base.join(path))(error));
+                    return Err(ArchiveError::cannot("write", &self.base.join(path))(error));
                 }
             }
         }
         for ((path, staged), how) in self.staged.iter().zip(&done) {
             if !matches!(how, Installed::Renamed)
-                && let Ok(one) = self.move_of(path, staged)
+                && let Ok(planned) = self.move_of(path, staged)
             {
-                one.remove_backup();
+                planned.remove_backup();
             }
         }
+        // A file that has overwritten a mount point was copied, so it still has its staged name.
         let mut outcomes = done.into_iter();
         self.staged.retain(|_, _| matches!(outcomes.next(), Some(Installed::Overwritten)));
         self.new_directories.clear();
@@ -212,7 +221,7 @@ impl Staging {
             self.track(&path)?;
             mkdirat(&*parent.fd, &name, Mode::RWXU)
                 .map_err(|error| if error == Errno::EXIST { Errno::NOTDIR } else { error })?;
-            self.new_directories.insert(path, Attributes::of_implied_directory(self.owner));
+            self.new_directories.insert(path, Attributes::for_implied_directory(self.owner));
         }
         child(parent, &name, true)
     }

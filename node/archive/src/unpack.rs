@@ -13,7 +13,7 @@ use tar::{Archive, Entry, EntryType, Unpacked};
 
 use crate::attributes::{Attributes, Owner};
 use crate::error::ArchiveError;
-use crate::staging::Staging;
+use crate::staging::{Location, Staging};
 
 /// The most bytes of headers for one entry. The tar crate keeps long names and sparse maps in memory.
 const MAX_HEADER_BYTES: u64 = 16 * 1024 * 1024;
@@ -62,23 +62,24 @@ pub fn unpack(stream: impl Read, place: Place<'_>) -> Result<(), ArchiveError> {
 /// is then unchanged.
 pub fn unpack_with(stream: impl Read, place: Place<'_>, options: &UnpackOptions) -> Result<(), ArchiveError> {
     let (Place::Into(path) | Place::At(path)) = place;
-    let (directory, rename) = destination(place).map_err(ArchiveError::of("write to", path))?;
+    let (directory, rename) = destination(place).map_err(ArchiveError::cannot("write to", path))?;
     let staging = Staging::new(directory, options.owner, options.follow_links);
-    let staging = staging.map_err(ArchiveError::of("write to", path))?;
+    let staging = staging.map_err(ArchiveError::cannot("write to", path))?;
     let mut extractor = Extractor { staging, options, rename, top: None };
     let allowance = Cell::new(MAX_HEADER_BYTES);
     let mut archive = Archive::new(Source { stream, allowance: &allowance });
     for entry in archive.entries().map_err(ArchiveError::unreadable_stream)? {
         let mut entry = entry.map_err(ArchiveError::unreadable_stream)?;
+        // The limit is for headers. Content is not kept in memory.
         allowance.set(u64::MAX);
         let name = name_of(&entry).map_err(ArchiveError::unreadable_stream)?;
-        extractor.extract(&mut entry, &name).map_err(ArchiveError::of("write", &name))?;
+        extractor.extract(&mut entry, &name).map_err(ArchiveError::cannot("write", &name))?;
         allowance.set(MAX_HEADER_BYTES);
     }
     // The sender may still report a failure after the end marker.
     io::copy(&mut archive.into_inner().stream, &mut io::sink()).map_err(ArchiveError::unreadable_stream)?;
     if rename.is_some() && extractor.top.is_none() {
-        return Err(ArchiveError::of("write to", path)(not_one_entry()));
+        return Err(ArchiveError::cannot("write to", path)(not_one_entry()));
     }
     extractor.staging.commit()
 }
@@ -140,22 +141,22 @@ impl Extractor<'_> {
             (false, true) => 0o3777,
             (false, false) => 0o777,
         };
-        let attributes = Attributes::of(entry.header(), self.options.owner, mode_mask)?;
+        let attributes = Attributes::from_header(entry.header(), self.options.owner, mode_mask)?;
         match kind {
             // The destination itself keeps its attributes.
             _ if path.as_os_str().is_empty() => Ok(()),
             _ if is_directory => self.staging.add_directory(&path, attributes),
             EntryType::Symlink => {
-                let (directory, name) = self.staging.add_file(&path)?;
+                let Location { directory, name } = self.staging.add_file(&path)?;
                 symlinkat(link_target(entry)?, &*directory.fd, &name)?;
                 attributes.apply_to_link(directory.fd.as_fd(), &name)
             }
             EntryType::Link => {
                 let first = self.path_of(&link_target(entry)?)?;
-                let (from, first_name) = self.staging.find(&first)?;
+                let Location { directory: from, name: first_name } = self.staging.find(&first)?;
                 // GNU tar stores a file that is named twice as a link to itself.
                 if first != path {
-                    let (to, name) = self.staging.add_file(&path)?;
+                    let Location { directory: to, name } = self.staging.add_file(&path)?;
                     linkat(&*from.fd, &first_name, &*to.fd, &name, AtFlags::empty())?;
                 }
                 Ok(())
@@ -188,11 +189,11 @@ impl Extractor<'_> {
             .into_iter()
             .flatten()
             .flatten()
-            .any(|one| one.key_bytes().starts_with(b"GNU.sparse."))
+            .any(|extension| extension.key_bytes().starts_with(b"GNU.sparse."))
         {
             return Err(io::Error::other("sparse files need the GNU tar format; use `tar --format=gnu`"));
         }
-        let (directory, name) = self.staging.add_file(path)?;
+        let Location { directory, name } = self.staging.add_file(path)?;
         let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
         let file = File::from(openat(&*directory.fd, &name, flags, Mode::RUSR | Mode::WUSR)?);
         let mut writer = BufWriter::with_capacity(entry.size().min(WRITE_BYTES) as usize, &file);
@@ -204,7 +205,7 @@ impl Extractor<'_> {
 
     /// Only the tar crate knows where the holes are, and it creates files by path.
     fn write_sparse(&mut self, entry: &mut Entry<'_, impl Read>, path: &Path) -> io::Result<File> {
-        let (directory, name) = self.staging.add_file(path)?;
+        let Location { directory, name } = self.staging.add_file(path)?;
         let by_descriptor = PathBuf::from(format!("/proc/self/fd/{}", directory.fd.as_raw_fd()));
         let parent = if by_descriptor.is_dir() { by_descriptor } else { self.staging.absolute(&directory) };
         let unpacked = entry.unpack(parent.join(&name)).map_err(|error| {
