@@ -3,7 +3,7 @@
 use std::fmt;
 use std::sync::LazyLock;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::time::SystemTime;
 
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::text::{encode_eof, encode_registry};
@@ -13,6 +13,7 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::Registry;
+use sandkeeper_system::unix_time;
 
 use crate::audit::{DROPPED_ACCESSES, DROPPED_REFUSALS};
 use crate::process::ProcessCollector;
@@ -73,6 +74,5 @@ pub fn latency_histogram() -> Histogram {
 
 /// The value of a `_timestamp_seconds` gauge: Unix time, or 0 for `None`.
 pub fn timestamp(time: Option<SystemTime>) -> i64 {
-    let since_epoch = time.and_then(|time| time.duration_since(UNIX_EPOCH).ok());
-    since_epoch.map_or(0, |time| time.as_secs() as i64)
+    time.map_or(0, |time| unix_time::since_epoch(time).as_secs() as i64)
 }

@@ -1,13 +1,13 @@
 //! The `process_*` metrics, with the names that Prometheus client libraries use, and the machine's clock.
 
 use std::fmt;
-use std::time::{SystemTime, UNIX_EPOCH};
 
 use procfs::process::{LimitValue, Process};
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric};
 use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::gauge::ConstGauge;
+use sandkeeper_system::unix_time;
 
 /// Reads `/proc/self` at each scrape. It leaves out what it cannot read.
 #[derive(Debug)]
@@ -29,9 +29,9 @@ impl Collector for ProcessCollector {
             LimitValue::Value(limit) => Some(limit as f64),
             LimitValue::Unlimited => None,
         });
-        let now = SystemTime::now().duration_since(UNIX_EPOCH).ok().map(|time| time.as_secs_f64());
+        let now = unix_time::now().as_secs_f64();
         for (name, help, value) in [
-            ("sandkeeper_wall_clock_seconds", "Unix time by this machine's clock", now),
+            ("sandkeeper_wall_clock_seconds", "Unix time by this machine's clock", Some(now)),
             ("process_start_time_seconds", "Unix time at which the process started", started),
             ("process_resident_memory_bytes", "Resident memory", Some(resident as f64)),
             ("process_virtual_memory_bytes", "Virtual memory", Some(stat.vsize as f64)),

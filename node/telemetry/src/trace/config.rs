@@ -62,12 +62,14 @@ impl fmt::Display for Endpoint {
 impl Endpoint {
     /// The endpoint that the `OTEL_*` variables name, if any.
     pub(super) fn from_environment() -> Result<Option<Self>, Error> {
-        let Some((name, text)) = exporter_variable("ENDPOINT") else { return Ok(None) };
+        let Some(Variable { name, value: text }) = exporter_variable("ENDPOINT") else { return Ok(None) };
         let exporters = variable("OTEL_TRACES_EXPORTER");
         if exporters.is_some_and(|names| !names.split(',').any(|name| name.trim() == "otlp")) {
             return Ok(None);
         }
-        if let Some((name, protocol)) = exporter_variable("PROTOCOL").filter(|(_, value)| value != "grpc") {
+        if let Some(Variable { name, value: protocol }) = exporter_variable("PROTOCOL")
+            && protocol != "grpc"
+        {
             return Err(Error(format!("{name} is {protocol:?}, but only grpc is supported")));
         }
         text.parse().map(Some).map_err(|error| Error(format!("{name}: {error}")))
@@ -79,7 +81,7 @@ impl Endpoint {
             return Ok(Dialer::default());
         }
         let read = |suffix: &str| {
-            let contents = exporter_variable(suffix).map(|(name, path)| {
+            let contents = exporter_variable(suffix).map(|Variable { name, value: path }| {
                 std::fs::read_to_string(&path)
                     .map_err(|error| Error(format!("{name}: cannot read {path}: {error}")))
             });
@@ -138,10 +140,16 @@ pub(super) fn variable(name: &str) -> Option<String> {
     std::env::var(name).ok().map(|value| value.trim().to_owned()).filter(|value| !value.is_empty())
 }
 
-/// The name and value of an exporter's variable. The one for traces overrides the general one.
-pub(super) fn exporter_variable(suffix: &str) -> Option<(String, String)> {
+/// A variable that is set.
+pub(super) struct Variable {
+    name: String,
+    pub(super) value: String,
+}
+
+/// An exporter's variable. The one for traces overrides the general one.
+pub(super) fn exporter_variable(suffix: &str) -> Option<Variable> {
     let names = ["TRACES_", ""].map(|signal| format!("OTEL_EXPORTER_OTLP_{signal}{suffix}"));
-    names.into_iter().find_map(|name| variable(&name).map(|value| (name, value)))
+    names.into_iter().find_map(|name| variable(&name).map(|value| Variable { name, value }))
 }
 
 #[cfg(test)]

@@ -38,10 +38,13 @@ impl TraceContext {
     }
 
     /// The context of a request that has exactly one valid `traceparent`.
-    pub(super) fn of(headers: &HeaderMap) -> Option<Self> {
+    pub(super) fn from_headers(headers: &HeaderMap) -> Option<Self> {
         let mut values = headers.get_all(HEADER).iter();
-        let only = values.next().filter(|_| values.next().is_none())?;
-        Self::parse(only.to_str().ok()?)
+        let first = values.next()?;
+        if values.count() > 0 {
+            return None;
+        }
+        Self::parse(first.to_str().ok()?)
     }
 
     pub(super) fn add_to(self, headers: &mut HeaderMap) {
@@ -86,9 +89,9 @@ mod tests {
         }
         let mut headers = HeaderMap::new();
         context.add_to(&mut headers);
-        assert_eq!(TraceContext::of(&headers), Some(context));
+        assert_eq!(TraceContext::from_headers(&headers), Some(context));
         headers.append(HEADER, HeaderValue::from_static(VALID));
-        assert_eq!(TraceContext::of(&headers), None);
+        assert_eq!(TraceContext::from_headers(&headers), None);
     }
 
     #[test]

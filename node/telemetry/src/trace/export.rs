@@ -70,7 +70,8 @@ impl Queue {
 
     /// Queues a span, or drops it if the queue is full. It never waits.
     pub(super) fn push(&self, span: SpanData) {
-        if self.counts.queued.fetch_add(1, Ordering::Relaxed) < self.capacity {
+        let queued = self.counts.queued.fetch_add(1, Ordering::Relaxed);
+        if queued < self.capacity {
             self.processor.on_end(span);
         } else {
             self.counts.queued.fetch_sub(1, Ordering::Relaxed);
@@ -102,7 +103,7 @@ struct Exporter {
 impl Exporter {
     fn new(endpoint: &Endpoint, runtime: &Handle) -> Result<Self, Error> {
         let _entered = runtime.enter();
-        let timeout = exporter_variable("TIMEOUT").and_then(|(_, millis)| millis.parse().ok());
+        let timeout = exporter_variable("TIMEOUT").and_then(|millis| millis.value.parse().ok());
         let timeout = timeout.filter(|millis| *millis > 0).map_or(EXPORT_TIMEOUT, Duration::from_millis);
         let origin = endpoint.to_string().parse::<Uri>().map_err(|error| Error(error.to_string()))?;
         let target = sandkeeper_transport::endpoint(&endpoint.address, KEEPALIVE);

@@ -60,7 +60,7 @@ where
             return Either::Left(self.inner.call(request));
         }
         let name = request.uri().path().trim_start_matches('/');
-        let span = Span::of_request(TraceContext::of(request.headers()), name.to_owned());
+        let span = Span::for_request(TraceContext::from_headers(request.headers()), name.to_owned());
         describe(&span, name);
         let response = span.clone().scope(self.inner.call(request));
         Either::Right(Box::pin(finish(span, is_server_error, response)))

@@ -46,7 +46,8 @@ fn start(request: &Request, https: bool) -> Span {
         known @ ("GET" | "HEAD" | "POST" | "PUT" | "PATCH" | "DELETE" | "OPTIONS") => (known, known),
         _ => ("_OTHER", "HTTP"),
     };
-    let span = Span::of_untrusted_request(TraceContext::of(request.headers()), format!("{verb} {route}"));
+    let span =
+        Span::for_untrusted_request(TraceContext::from_headers(request.headers()), format!("{verb} {route}"));
     span.set("http.request.method", method);
     span.set("http.route", route);
     span.set("url.scheme", if https { "https" } else { "http" });

@@ -34,10 +34,10 @@ struct Recording(Mutex<Option<SpanData>>);
 
 impl Drop for Recording {
     fn drop(&mut self) {
-        if let (Some(mut data), Some(tracer)) = (self.0.get_mut().take(), Tracer::get()) {
-            data.end_time = SystemTime::now().max(data.start_time);
-            tracer.queue.push(data);
-        }
+        let Some(mut data) = self.0.get_mut().take() else { return };
+        let Some(tracer) = Tracer::get() else { return };
+        data.end_time = SystemTime::now().max(data.start_time);
+        tracer.queue.push(data);
     }
 }
 
@@ -61,7 +61,7 @@ impl Span {
     }
 
     /// Starts the span of a request. It follows the caller's sampling decision, and the sampler's if there is none.
-    pub(super) fn of_request(caller: Option<TraceContext>, name: String) -> Self {
+    pub(super) fn for_request(caller: Option<TraceContext>, name: String) -> Self {
         let Some(tracer) = Tracer::get() else { return Self::default() };
         let parent = caller.unwrap_or_else(|| {
             let trace_id = RandomIdGenerator::default().new_trace_id();
@@ -70,15 +70,15 @@ impl Span {
         Self::start(parent, SpanKind::Server, name.into())
     }
 
-    /// Like [`Self::of_request`], but a caller's trace is recorded only if the sampler agrees.
-    pub(super) fn of_untrusted_request(caller: Option<TraceContext>, name: String) -> Self {
+    /// Like [`Self::for_request`], but a caller's trace is recorded only if the sampler agrees.
+    pub(super) fn for_untrusted_request(caller: Option<TraceContext>, name: String) -> Self {
         // The caller could choose a trace ID that the sampler accepts.
         let agrees = |tracer: &Tracer| tracer.samples(RandomIdGenerator::default().new_trace_id());
         let limit = |caller: TraceContext| TraceContext {
             sampled: caller.sampled && Tracer::get().is_some_and(agrees),
             ..caller
         };
-        Self::of_request(caller.map(limit), name)
+        Self::for_request(caller.map(limit), name)
     }
 
     /// Starts a span below this one.
