@@ -34,9 +34,9 @@ where
     let start = Instant::now();
     let (written, total) = watch::channel(None);
     let mut tasks = JoinSet::new();
-    let notes: [Arc<Mutex<Found>>; HISTOGRAMS] = Default::default();
-    for (watcher, notes) in watchers.into_iter().zip(notes.iter().cycle()) {
-        tasks.spawn(follow(watcher, start, total.clone(), Arc::clone(notes)));
+    let results: [Arc<Mutex<Found>>; HISTOGRAMS] = Default::default();
+    for (watcher, results) in watchers.into_iter().zip(results.iter().cycle()) {
+        tasks.spawn(follow(watcher, start, total.clone(), Arc::clone(results)));
     }
     let write = Arc::new(write);
     let writes = load.run(move |caller, due| {
@@ -48,10 +48,19 @@ where
     written.send_replace(Some(writes.done));
     while tasks.join_next().await.transpose()?.is_some() {}
     let mut found = Found { took: start.elapsed(), errors: writes.errors, ..Found::default() };
-    for notes in notes {
-        found.take_in(&notes.lock());
+    for results in results {
+        found.merge(&results.lock());
     }
     Ok(found)
+}
+
+/// What wakes a watcher.
+enum Step {
+    /// A name, or the code of an error.
+    Delivered(Result<String, String>),
+    /// The number of writes is now known.
+    WritesDone,
+    Ended,
 }
 
 /// Runs one watcher until it has received every write.
@@ -59,44 +68,44 @@ async fn follow<S>(
     mut watcher: S,
     start: Instant,
     mut total: watch::Receiver<Option<u64>>,
-    notes: Arc<Mutex<Found>>,
+    results: Arc<Mutex<Found>>,
 ) where
     S: Stream<Item = Result<String, String>> + Unpin,
 {
-    let note = |began, result| notes.lock().note(began, result);
-    let mut told = 0;
+    let note = |began, result| results.lock().note(began, result);
+    let mut received = 0;
     loop {
         let known = *total.borrow_and_update();
-        if known.is_some_and(|total| told >= total) {
+        if known.is_some_and(|total| received >= total) {
             return;
         }
         let next = async {
             tokio::select! {
                 // Handle events before the signal that all writes are done.
                 biased;
-                name = watcher.next() => Some(name),
-                Ok(()) = total.changed(), if known.is_none() => None,
+                name = watcher.next() => name.map_or(Step::Ended, Step::Delivered),
+                Ok(()) = total.changed(), if known.is_none() => Step::WritesDone,
             }
         };
         let next = match known {
             None => next.await,
             Some(_) => {
-                timeout(IDLE_TIMEOUT, next).await.unwrap_or(Some(Some(Err("TOLD_NOTHING".to_owned()))))
+                timeout(IDLE_TIMEOUT, next).await.unwrap_or(Step::Delivered(Err("TOLD_NOTHING".to_owned())))
             }
         };
         match next {
-            None => {}
-            Some(Some(Ok(name))) => {
+            Step::WritesDone => {}
+            Step::Delivered(Ok(name)) => {
                 let micros = name.rsplit('-').next().and_then(|stamp| stamp.parse().ok());
                 let began = micros.map(|micros| start + Duration::from_micros(micros));
-                told += u64::from(began.is_some());
+                received += u64::from(began.is_some());
                 note(began.unwrap_or(start), began.map(|_| 1).ok_or_else(|| "UNKNOWN_NAME".to_owned()));
             }
-            Some(Some(Err(error))) => {
+            Step::Delivered(Err(error)) => {
                 note(start, Err(error));
                 return;
             }
-            Some(None) => return,
+            Step::Ended => return,
         }
     }
 }

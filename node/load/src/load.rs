@@ -15,11 +15,11 @@ use crate::cost::Cost;
 const DIGITS: u8 = 3;
 
 /// Callers per connection. HTTP/2 allows more, but a single task serves each connection.
-const CALLERS_A_CONNECTION: usize = 32;
+const CALLERS_PER_CONNECTION: usize = 32;
 
 /// The number of connections for `callers`: at least one per server.
 pub fn connections(callers: u16, servers: usize) -> usize {
-    usize::from(callers).div_ceil(CALLERS_A_CONNECTION).max(servers)
+    usize::from(callers).div_ceil(CALLERS_PER_CONNECTION).max(servers)
 }
 
 /// The concurrency, rate and duration of a load.
@@ -79,12 +79,12 @@ impl Found {
     pub async fn gather(mut callers: JoinSet<Self>) -> Result<Self, JoinError> {
         let mut all = Self::default();
         while let Some(found) = callers.join_next().await {
-            all.take_in(&found?);
+            all.merge(&found?);
         }
         Ok(all)
     }
 
-    pub(crate) fn take_in(&mut self, other: &Self) {
+    pub(crate) fn merge(&mut self, other: &Self) {
         self.done += other.done;
         self.latency += &other.latency;
         for (code, count) in &other.errors {
@@ -95,14 +95,14 @@ impl Found {
 
 /// Schedules the start of each request.
 #[derive(Debug)]
-struct Ticket {
+struct Schedule {
     start: Instant,
     end: Instant,
     rate: Option<u32>,
     taken: AtomicU64,
 }
 
-impl Ticket {
+impl Schedule {
     /// The next request's scheduled start, or `None` at the end. In an open loop it may be in the past, and
     /// the delay counts as latency.
     async fn next(&self) -> Option<Instant> {
@@ -137,15 +137,16 @@ impl Load {
         R: Future<Output = Result<u64, String>> + Send,
     {
         let start = Instant::now();
-        let ticket = Ticket { start, end: start + self.duration, rate: self.rate, taken: AtomicU64::new(0) };
-        let shared = Arc::new((request, ticket));
+        let schedule =
+            Schedule { start, end: start + self.duration, rate: self.rate, taken: AtomicU64::new(0) };
+        let shared = Arc::new((request, schedule));
         let mut callers = JoinSet::new();
         for caller in 0..self.callers {
             let shared = Arc::clone(&shared);
             callers.spawn(async move {
-                let (request, ticket) = &*shared;
+                let (request, schedule) = &*shared;
                 let mut found = Found::default();
-                while let Some(due) = ticket.next().await {
+                while let Some(due) = schedule.next().await {
                     found.note(due, request(caller, due).await);
                 }
                 found

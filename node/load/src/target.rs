@@ -17,9 +17,9 @@ const LABEL: &str = "sandkeeper-bench";
 /// The number of concurrent terminations during cleanup.
 const CLEANERS: usize = 64;
 /// A terminated sandbox is gone within this time, unless its agent does not respond.
-const GONE: Duration = Duration::from_mins(2);
+const CLEANUP_TIMEOUT: Duration = Duration::from_mins(2);
 /// The poll interval while waiting for all sandboxes to be gone.
-const LOOK: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The cluster under test. Clones belong to the same run.
 #[derive(Clone, Debug)]
@@ -29,9 +29,15 @@ pub struct Target {
     /// The ID that distinguishes this run's sandboxes.
     run: String,
     /// The number of names generated so far.
-    named: Arc<AtomicU64>,
-    /// The pools to fill in order, and the number of sandboxes for each.
-    pools: Option<(Arc<[String]>, u64)>,
+    names_used: Arc<AtomicU64>,
+    pools: Option<Pools>,
+}
+
+/// The pools to fill, in order.
+#[derive(Clone, Debug)]
+struct Pools {
+    names: Arc<[String]>,
+    sandboxes_each: u64,
 }
 
 impl Target {
@@ -42,13 +48,13 @@ impl Target {
     pub fn new(clients: Vec<Client>, namespace: String) -> Self {
         assert!(!clients.is_empty(), "a benchmark needs at least one client");
         let run = Uuid::new_v4().simple().to_string()[..8].to_owned();
-        Self { clients: clients.into(), namespace, run, named: Arc::default(), pools: None }
+        Self { clients: clients.into(), namespace, run, names_used: Arc::default(), pools: None }
     }
 
     /// Fills the pools in order, with `each` sandboxes per pool. If a pool has one agent, all callers contend for it.
     #[must_use]
     pub fn with_pools(self, pools: Vec<String>, each: u64) -> Self {
-        Self { pools: Some((pools.into(), each)), ..self }
+        Self { pools: Some(Pools { names: pools.into(), sandboxes_each: each }), ..self }
     }
 
     /// Uses new connections, and a gRPC call for each write.
@@ -83,16 +89,16 @@ impl Target {
     }
 
     /// The create request for the next sandbox.
-    pub(crate) fn create(&self) -> v1::CreateSandboxRequest {
-        self.create_named("s")
+    pub(crate) fn next_create(&self) -> v1::CreateSandboxRequest {
+        self.next_create_named("s")
     }
 
     /// The create request for the next sandbox, whose name ends with `last`.
-    pub(crate) fn create_named(&self, last: &str) -> v1::CreateSandboxRequest {
-        let number = self.named.fetch_add(1, Ordering::Relaxed);
-        let pool = self.pools.as_ref().map(|(pools, each)| {
-            let place = usize::try_from(number / each).unwrap_or(usize::MAX);
-            pools[place.min(pools.len() - 1)].clone()
+    pub(crate) fn next_create_named(&self, last: &str) -> v1::CreateSandboxRequest {
+        let number = self.names_used.fetch_add(1, Ordering::Relaxed);
+        let pool = self.pools.as_ref().map(|Pools { names, sandboxes_each }| {
+            let index = usize::try_from(number / sandboxes_each).unwrap_or(usize::MAX);
+            names[index.min(names.len() - 1)].clone()
         });
         v1::CreateSandboxRequest {
             namespace: self.namespace.clone(),
@@ -118,22 +124,22 @@ impl Target {
             label_selector: self.label(),
             ..Default::default()
         };
-        let deadline = Instant::now() + GONE;
+        let deadline = Instant::now() + CLEANUP_TIMEOUT;
         loop {
-            let mut made = self.clients[0].list_all(list.clone()).await?.sandboxes;
-            if made.is_empty() {
+            let mut sandboxes = self.clients[0].list_all(list.clone()).await?.sandboxes;
+            if sandboxes.is_empty() {
                 return Ok(());
             }
             if Instant::now() > deadline {
                 let label = format!("{LABEL}={}", self.run);
-                return Err(LoadError::NotGone { left: made.len(), after: GONE, label });
+                return Err(LoadError::NotGone { left: sandboxes.len(), after: CLEANUP_TIMEOUT, label });
             }
             // Skip those that are already terminating.
-            made.retain(|sandbox| sandbox.phase() != v1::Phase::Terminating);
-            if made.is_empty() {
-                sleep(LOOK).await;
+            sandboxes.retain(|sandbox| sandbox.phase() != v1::Phase::Terminating);
+            if sandboxes.is_empty() {
+                sleep(POLL_INTERVAL).await;
             }
-            stream::iter((0..).zip(made))
+            stream::iter((0..).zip(sandboxes))
                 .map(|(number, sandbox)| self.terminate(number, sandbox.sandbox_id))
                 .buffer_unordered(CLEANERS)
                 .try_collect::<()>()

@@ -16,7 +16,7 @@ use crate::load::{Found, Load};
 use crate::target::{Target, by_id};
 
 /// The most outstanding creates per stream.
-const IN_FLIGHT: usize = 256;
+const MAX_IN_FLIGHT: usize = 256;
 /// The default number of sandboxes in a batch.
 pub const DEFAULT_BATCH: u16 = 64;
 
@@ -87,7 +87,7 @@ impl Work {
 async fn creates(target: Target, load: Load) -> Result<Found, LoadError> {
     let found = load.run(move |caller, _| {
         let client = target.client(caller).clone();
-        let create = target.create();
+        let create = target.next_create();
         async move { client.create(create).await.map(|_| 1).map_err(|error| code(&error)) }
     });
     Ok(found.await?)
@@ -96,12 +96,12 @@ async fn creates(target: Target, load: Load) -> Result<Found, LoadError> {
 async fn batches(target: Target, load: Load, batch: u16) -> Result<Found, LoadError> {
     let found = load.run(move |caller, _| {
         let client = target.client(caller).clone();
-        let creates: Vec<_> = (0..batch).map(|_| target.create()).collect();
+        let creates: Vec<_> = (0..batch).map(|_| target.next_create()).collect();
         let namespace = target.namespace().to_owned();
         let request = v1::BatchCreateSandboxesRequest { namespace, creates, ..Default::default() };
         async move {
-            let made = client.batch_create(request).await.map_err(|error| code(&error))?;
-            Ok(made.sandboxes.len() as u64)
+            let created = client.batch_create(request).await.map_err(|error| code(&error))?;
+            Ok(created.sandboxes.len() as u64)
         }
     });
     Ok(found.await?)
@@ -109,7 +109,8 @@ async fn batches(target: Target, load: Load, batch: u16) -> Result<Found, LoadEr
 
 async fn cycles(target: Target, load: Load) -> Result<Found, LoadError> {
     let found = load.run(move |caller, _| {
-        let (target, create) = (target.clone(), target.create());
+        let target = target.clone();
+        let create = target.next_create();
         async move { cycle(&target, caller, create).await.map(|()| 1).map_err(|error| code(&error)) }
     });
     Ok(found.await?)
@@ -126,7 +127,7 @@ async fn cycle(target: &Target, caller: u16, create: v1::CreateSandboxRequest) -
 }
 
 async fn reads(target: Target, load: Load, consistency: v1::Consistency) -> Result<Found, LoadError> {
-    let sandbox = target.client(0).create(target.create()).await?;
+    let sandbox = target.client(0).create(target.next_create()).await?;
     let options = v1::ReadOptions {
         consistency: consistency.into(),
         min_revision: sandbox.header.unwrap_or_default().revision,
@@ -157,10 +158,10 @@ async fn streams(target: &Target, load: Load) -> Result<Found, LoadError> {
 
 async fn one_stream(target: Target, caller: u16, end: Instant) -> Found {
     let mut found = Found::default();
-    let (mut sender, mut answers) = target.client(caller).create_stream(target.namespace()).split();
+    let (mut sender, mut responses) = target.client(caller).create_stream(target.namespace()).split();
     let mut sent: HashMap<u64, Instant> = HashMap::new();
     loop {
-        let sends = sent.len() < IN_FLIGHT && Instant::now() < end;
+        let sends = sent.len() < MAX_IN_FLIGHT && Instant::now() < end;
         if !sends && sent.is_empty() {
             return found;
         }
@@ -168,10 +169,10 @@ async fn one_stream(target: Target, caller: u16, end: Instant) -> Found {
         tokio::select! {
             // Receive first, so that time spent waiting here does not count as latency.
             biased;
-            answer = answers.next(), if !sent.is_empty() => match answer {
-                Some(Ok(answer)) => {
-                    let began = sent.remove(&answer.sequence).unwrap_or(began);
-                    found.note(began, answer.result.map(|_| 1).map_err(|error| code(&error)));
+            response = responses.next(), if !sent.is_empty() => match response {
+                Some(Ok(response)) => {
+                    let began = sent.remove(&response.sequence).unwrap_or(began);
+                    found.note(began, response.result.map(|_| 1).map_err(|error| code(&error)));
                 }
                 Some(Err(error)) => {
                     found.note(began, Err(code(&error)));
@@ -180,9 +181,11 @@ async fn one_stream(target: Target, caller: u16, end: Instant) -> Found {
                 None => return found,
             },
             // The namespace is the stream's.
-            sequence = sender.send(v1::CreateSandboxRequest { namespace: String::new(), ..target.create() }), if sends => {
+            sequence = sender.send(v1::CreateSandboxRequest { namespace: String::new(), ..target.next_create() }), if sends => {
                 match sequence {
-                    Some(sequence) => drop(sent.insert(sequence, began)),
+                    Some(sequence) => {
+                        sent.insert(sequence, began);
+                    }
                     None => return found,
                 }
             }
@@ -211,7 +214,7 @@ async fn watches(target: Target, load: Load) -> Result<Found, LoadError> {
     let writers = Load { callers: WRITERS, ..load };
     let found = fan_out(writers, watchers, move |caller, stamp| {
         let client = target.client(caller).clone();
-        let create = target.create_named(&stamp);
+        let create = target.next_create_named(&stamp);
         async move { client.create(create).await.map(drop).map_err(|error| code(&error)) }
     });
     Ok(found.await?)
