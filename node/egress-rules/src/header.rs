@@ -6,7 +6,7 @@ use std::str::FromStr;
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use hyper::header::HeaderName;
 
-use crate::name::{Name, split_port};
+use crate::name::{Authority, Name, split_port};
 
 const HTTPS_PORT: u16 = 443;
 const REFERENCE: &str = "${secret:";
@@ -87,6 +87,7 @@ impl FromStr for HeaderRule {
         if text.chars().any(char::is_control) {
             return Err("a header rule cannot contain a line break or another control character".to_owned());
         }
+        // Without a host, the first `=` may be in the value, and an error would quote what precedes it.
         let (server, header) =
             text.split_once('=').filter(|(server, _)| !server.contains(' ')).ok_or(FORM)?;
         let (name, value) = header.split_once(':').ok_or(FORM)?;
@@ -106,6 +107,7 @@ impl FromStr for HeaderRule {
         if plain.contains(BASE64) || text.matches("${").count() != text.matches('}').count() {
             return Err(format!("the value of {name} must end with the `}}` that closes `{BASE64}`"));
         }
+        // A mistyped reference would otherwise be sent as plain text.
         if [plain, text].iter().any(|part| references(part).count() != part.matches("${").count()) {
             return Err(format!("the value of {name} has a `${{` that does not begin `${{secret:NAME}}`"));
         }
@@ -121,7 +123,7 @@ fn server_of(text: &str) -> Result<(Name, u16), &'static str> {
     if text.contains('*') {
         return Err("has a wildcard, but a header needs an exact name");
     }
-    let (host, port) = split_port(text)?;
+    let Authority { host, port } = split_port(text)?;
     let host: Name = host.parse()?;
     if host.is_top_level() {
         return Err("is not a fully qualified name");

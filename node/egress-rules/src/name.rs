@@ -59,15 +59,21 @@ impl fmt::Display for Name {
     }
 }
 
+/// The parts of `HOST[:PORT]`. The host is not checked yet.
+pub(crate) struct Authority<'a> {
+    pub(crate) host: &'a str,
+    pub(crate) port: Option<u16>,
+}
+
 /// Splits `HOST[:PORT]`. The error continues a sentence about the text.
-pub(crate) fn split_port(text: &str) -> Result<(&str, Option<u16>), &'static str> {
+pub(crate) fn split_port(text: &str) -> Result<Authority<'_>, &'static str> {
     if text.contains('/') {
         return Err("is not a valid network, and a name has no scheme or path");
     }
-    let Some((host, port)) = text.split_once(':') else { return Ok((text, None)) };
+    let Some((host, port)) = text.split_once(':') else { return Ok(Authority { host: text, port: None }) };
     if host.parse::<std::net::Ipv4Addr>().is_ok() {
         return Err("is an address with a port; only names can have one");
     }
     let port = port.parse().ok().filter(|port| *port > 0).ok_or("has a port that is not from 1 to 65535")?;
-    Ok((host, Some(port)))
+    Ok(Authority { host, port: Some(port) })
 }

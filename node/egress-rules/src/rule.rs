@@ -6,7 +6,7 @@ use std::str::FromStr;
 
 use ipnet::IpNet;
 
-use crate::name::{Name, split_port};
+use crate::name::{Authority, Name, split_port};
 
 /// The ports that a name without a port allows.
 pub const WEB_PORTS: [u16; 2] = [80, 443];
@@ -86,7 +86,7 @@ impl FromStr for Rule {
 
 fn name_rule(text: &str) -> Result<NameRule, &'static str> {
     const TOO_WIDE: &str = "is a wildcard over a whole top-level domain";
-    let (host, port) = split_port(text)?;
+    let Authority { host, port } = split_port(text)?;
     let (domain, is_wildcard) = host.strip_prefix("*.").map_or((host, false), |domain| (domain, true));
     if domain.contains('*') {
         return Err(if host == "*" { TOO_WIDE } else { "has a wildcard that is not its whole first label" });

@@ -41,7 +41,7 @@ impl RuleSet {
         self.deny.extend_from_slice(&template.deny);
         for kept in &template.headers {
             let is_same_header = |own: &&HeaderRule| {
-                (&own.host, own.port) == (&kept.host, kept.port) && own.name.eq_ignore_ascii_case(&kept.name)
+                own.host == kept.host && own.port == kept.port && own.name.eq_ignore_ascii_case(&kept.name)
             };
             match self.headers.iter().find(is_same_header) {
                 None => self.headers.push(kept.clone()),
