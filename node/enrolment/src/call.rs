@@ -53,7 +53,7 @@ impl Failure {
     }
 
     /// The most informative failure of several nodes.
-    pub(crate) fn most_telling(failures: Vec<Self>) -> Self {
+    pub(crate) fn most_informative(failures: Vec<Self>) -> Self {
         let found = failures.into_iter().max_by_key(|failure| failure.cause);
         found.unwrap_or_else(|| Self::new(Cause::Transient, "no address of a control node is known"))
     }

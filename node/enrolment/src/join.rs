@@ -24,7 +24,7 @@ const NODE_FILES: [&str; 4] =
 const FIRST_PAUSE: Duration = Duration::from_millis(250);
 const LONGEST_PAUSE: Duration = Duration::from_secs(5);
 /// A refusal is final when it has ended this many rounds, because a follower may not have a new token yet.
-const REFUSALS: u32 = 3;
+const MAX_REFUSALS: u32 = 3;
 
 /// The holder of a TLS directory, and its means to fill it.
 #[derive(Clone, Debug)]
@@ -78,7 +78,8 @@ impl Enrolment {
     fn check_holder(&self, credentials: &Credentials) -> Result<(), Error> {
         let Self { kind, id, .. } = self;
         let holder = credentials.identity();
-        if holder.speaks_for(id) && *kind == Kind::Agent || (holder.kind, &holder.id) == (*kind, id) {
+        let is_this_process = holder.kind == *kind && holder.id == *id;
+        if is_this_process || (*kind == Kind::Agent && holder.speaks_for(id)) {
             return Ok(());
         }
         let problem = format!("the certificate is for {}, but this process is {kind}/{id}", holder.path());
@@ -95,8 +96,8 @@ impl Enrolment {
             let Err(failures) = self.try_join(token, servers).await? else { return Ok(()) };
             let is_final = is_final(&failures);
             refusals += u32::from(is_final);
-            let failure = Failure::most_telling(failures);
-            if refusals == REFUSALS || !waits {
+            let failure = Failure::most_informative(failures);
+            if refusals == MAX_REFUSALS || !waits {
                 let advice = match failure.cause {
                     Cause::Untrusted => "; the token may be for another cluster, so check --servers",
                     _ => "",

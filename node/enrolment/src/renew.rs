@@ -32,11 +32,11 @@ pub struct Renewal {
     enrolment: Enrolment,
     credentials: Credentials,
     /// The share of the lifetime by which this process renews early.
-    early: f64,
+    early_share: f64,
     /// Selects the node that is asked first. It stays while that node responds, because nodes differ during a rotation.
-    first: usize,
+    first_server: usize,
     /// The last token that was used or refused.
-    spent: Option<AsciiMetadataValue>,
+    spent_token: Option<AsciiMetadataValue>,
     /// The warnings that were logged since the last success. Each is logged once.
     logged: Vec<&'static str>,
 }
@@ -44,9 +44,9 @@ pub struct Renewal {
 impl Renewal {
     /// For the credentials that `enrolment` has returned.
     pub fn new(enrolment: Enrolment, credentials: Credentials) -> Self {
-        let early = rand::random_range(0.0..JITTER);
-        let first = rand::random::<u16>().into();
-        Self { enrolment, credentials, early, first, spent: None, logged: Vec::new() }
+        let early_share = rand::random_range(0.0..JITTER);
+        let first_server = rand::random::<u16>().into();
+        Self { enrolment, credentials, early_share, first_server, spent_token: None, logged: Vec::new() }
     }
 
     /// Never returns. `servers` gives the API addresses of the control nodes.
@@ -63,31 +63,31 @@ impl Renewal {
     async fn check(&mut self, servers: &[String]) -> bool {
         let credentials = self.credentials.clone();
         // If the files cannot be loaded, somebody may be replacing them.
-        let is_ours = blocking(move || credentials.reload().is_ok() && is_renewable(&credentials)).await;
-        if !is_ours && self.enrolment.kind == Kind::Agent && self.is_due() {
+        let renews_here = blocking(move || credentials.reload().is_ok() && is_renewable(&credentials)).await;
+        if !renews_here && self.enrolment.kind == Kind::Agent && self.is_due() {
             let reason = "it is from another CA, or its directory is read-only or inconsistent";
-            self.warn("the certificate must be replaced by hand", reason);
+            self.warn_once("the certificate must be replaced by hand", reason);
         }
-        if !is_ours && self.enrolment.token.is_none() {
+        if !renews_here && self.enrolment.token.is_none() {
             return true;
         }
         let servers = &self.without_itself(servers).await;
         let mut failures = Vec::new();
         for _ in servers {
-            let server = &servers[self.first % servers.len()];
-            match self.check_with(server, is_ours).await {
-                Ok(()) if !is_ours => return true,
+            let server = &servers[self.first_server % servers.len()];
+            match self.check_with(server, renews_here).await {
+                Ok(()) if !renews_here => return true,
                 Ok(()) => {
                     self.logged.clear();
                     return true;
                 }
                 Err(failure) => failures.push(failure.at(server)),
             }
-            self.first = self.first.wrapping_add(1);
+            self.first_server = self.first_server.wrapping_add(1);
         }
-        let failure = Failure::most_telling(failures);
-        if is_ours && self.is_due() {
-            self.warn("cannot renew the certificate", &failure.to_string());
+        let failure = Failure::most_informative(failures);
+        if renews_here && self.is_due() {
+            self.warn_once("cannot renew the certificate", &failure.to_string());
         }
         if failure.cause >= Cause::Untrusted || self.credentials.expires() <= SystemTime::now() {
             self.join_again(servers).await;
@@ -113,14 +113,14 @@ impl Renewal {
 
     fn is_due(&self) -> bool {
         let certificate = self.credentials.certificate();
-        certificate.renew_at() <= SystemTime::now() + certificate.lifetime().mul_f64(self.early)
+        certificate.renew_at() <= SystemTime::now() + certificate.lifetime().mul_f64(self.early_share)
     }
 
-    /// Checks that `server` accepts the certificate. If `is_ours`, also updates the directory.
-    async fn check_with(&self, server: &str, is_ours: bool) -> Result<(), Failure> {
+    /// Checks that `server` accepts the certificate. If `renews_here`, also updates the directory.
+    async fn check_with(&self, server: &str, renews_here: bool) -> Result<(), Failure> {
         let mut client = client(server, &Dialer::member(self.credentials.clone()))?;
         let trust = client.get_trust(v1::GetTrustRequest {}).await?.into_inner();
-        if !is_ours {
+        if !renews_here {
             return Ok(());
         }
         // The control nodes are the source of the CA bundle, so theirs is left to the operator.
@@ -158,28 +158,28 @@ impl Renewal {
     async fn join_again(&mut self, servers: &[String]) {
         let Some(source) = self.enrolment.token.clone() else { return };
         let token = match blocking(move || source.read()).await {
-            Ok(token) if self.spent.as_ref() == Some(&token.bearer) => return,
+            Ok(token) if self.spent_token.as_ref() == Some(&token.bearer) => return,
             Ok(token) => token,
-            Err(error) => return self.warn("cannot join the cluster again", &error.to_string()),
+            Err(error) => return self.warn_once("cannot join the cluster again", &error.to_string()),
         };
         match self.enrolment.try_join(&token, servers).await {
-            Ok(Ok(())) => self.spent = Some(token.bearer),
+            Ok(Ok(())) => self.spent_token = Some(token.bearer),
             Ok(Err(failures)) if is_final(&failures) => {
-                self.spent = Some(token.bearer);
-                let error = Failure::most_telling(failures).to_string();
+                self.spent_token = Some(token.bearer);
+                let error = Failure::most_informative(failures).to_string();
                 warn!(error, "the join token cannot replace the certificate; provide a new token");
             }
             Ok(Err(failures)) => {
-                self.warn(
+                self.warn_once(
                     "cannot join the cluster yet; retrying",
-                    &Failure::most_telling(failures).to_string(),
+                    &Failure::most_informative(failures).to_string(),
                 );
             }
-            Err(error) => self.warn("cannot store a new certificate", &error.to_string()),
+            Err(error) => self.warn_once("cannot store a new certificate", &error.to_string()),
         }
     }
 
-    fn warn(&mut self, message: &'static str, reason: &str) {
+    fn warn_once(&mut self, message: &'static str, reason: &str) {
         if !self.logged.contains(&message) {
             self.logged.push(message);
             warn!(reason, expires = %format_rfc3339_seconds(self.credentials.expires()), "{message}");
@@ -202,7 +202,8 @@ fn is_writable(dir: &Path) -> bool {
 /// Replaces one file and loads it. The old contents come back if the new ones cannot be used. Blocks.
 fn replace(credentials: &Credentials, name: &str, old: &str, new: &str) -> Result<(), Error> {
     let dir = credentials.dir();
-    if credentials.reload()? || files::read(dir, name)? != old {
+    let has_changed = credentials.reload()?;
+    if has_changed || files::read(dir, name)? != old {
         return Err(Error::invalid("somebody else is changing the files").in_file(dir));
     }
     files::write(dir, name, new)?;

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 
 use sandkeeper_pki::files;
 use sandkeeper_transport::tls::Dialer;
+use sandkeeper_vocabulary::tokens::{API_PREFIX, JOIN_PREFIX};
 use tonic::metadata::AsciiMetadataValue;
 
 use crate::error::EnrolmentError;
@@ -62,11 +63,11 @@ impl JoinToken {
     fn parse(text: &str) -> Result<Self, EnrolmentError> {
         let invalid =
             |why: &str| EnrolmentError::Token(format!("{why}; create one with `sandkeeper token join`"));
-        if text.starts_with("skt_") {
+        if text.starts_with(API_PREFIX) {
             return Err(invalid("this is a token for clients, not a join token"));
         }
-        if !text.starts_with("skj_") {
-            return Err(invalid("a join token starts with skj_"));
+        if !text.starts_with(JOIN_PREFIX) {
+            return Err(invalid(&format!("a join token starts with {JOIN_PREFIX}")));
         }
         let damaged = || invalid("it is incomplete or damaged");
         let (_, fingerprint) = text.split_once('.').ok_or_else(damaged)?;
