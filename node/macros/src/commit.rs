@@ -27,7 +27,9 @@ pub(crate) fn expand() -> TokenStream {
 fn rev_parse(arguments: &[&str]) -> Option<String> {
     let root = PathBuf::from(env::var_os("CARGO_MANIFEST_DIR")?).join("../..");
     // A packaged crate may be built inside an unrelated repository.
-    root.join(".git").exists().then_some(())?;
+    if !root.join(".git").exists() {
+        return None;
+    }
     let output = Command::new("git").current_dir(root).arg("rev-parse").args(arguments).output().ok()?;
     output.status.success().then(|| String::from_utf8_lossy(&output.stdout).trim().to_owned())
 }

@@ -18,11 +18,14 @@ pub(crate) fn expand(mut service: ItemImpl) -> syn::Result<Tokens> {
     for item in &mut service.items {
         let ImplItem::Fn(ImplItemFn { attrs, sig, block, .. }) = item else { continue };
         let inputs: Vec<_> = sig.inputs.iter().collect();
-        let (Some(_), [FnArg::Receiver(receiver), FnArg::Typed(request)], ReturnType::Type(_, output)) =
-            (sig.asyncness, inputs.as_slice(), &sig.output)
-        else {
-            return Err(Error::new_spanned(sig, "expected `async fn name(&self, request: ...) -> ...`"));
+        let malformed = || Error::new_spanned(&*sig, "expected `async fn name(&self, request: ...) -> ...`");
+        let [FnArg::Receiver(receiver), FnArg::Typed(request)] = inputs.as_slice() else {
+            return Err(malformed());
         };
+        let ReturnType::Type(_, output) = &sig.output else { return Err(malformed()) };
+        if sig.asyncness.is_none() {
+            return Err(malformed());
+        }
         let method = &sig.ident;
         let body = format_ident!("handle_{}", sig.ident);
         let input = &request.ty;
