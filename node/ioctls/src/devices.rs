@@ -11,6 +11,13 @@ const BPF_CGROUP_DEVICE: u32 = 6;
 const BPF_F_ALLOW_MULTI: u32 = 2;
 const BPF_DEVCG_DEV_CHAR: u32 = 2;
 
+// The opcodes of eBPF.
+const LOAD_WORD: u8 = 0x61;
+const AND: u8 = 0x57;
+const JUMP_IF_NOT_EQUAL: u8 = 0x55;
+const MOVE: u8 = 0xb7;
+const EXIT: u8 = 0x95;
+
 /// `struct bpf_insn`: the opcode, the registers, an offset and a constant.
 #[derive(Clone, Copy)]
 #[repr(C)]
@@ -54,12 +61,13 @@ fn compile(devices: &[(u32, Option<u32>)]) -> Vec<Instruction> {
     let kind = 2;
     let major = 3;
     let minor = 4;
-    let load = |register: u8, offset| Instruction(0x61, 0x10 | register, offset, 0);
-    let mask = |register, bits| Instruction(0x57, register, 0, bits);
-    let skip_unless = |register, value, count| Instruction(0x55, register, count, value);
-    let verdict = |allows: bool| [Instruction(0xb7, 0, 0, allows.into()), Instruction(0x95, 0, 0, 0)];
+    let load = |register: u8, offset| Instruction(LOAD_WORD, 0x10 | register, offset, 0);
+    let mask = |register, bits| Instruction(AND, register, 0, bits);
+    let skip_unless = |register, value, count| Instruction(JUMP_IF_NOT_EQUAL, register, count, value);
+    let verdict = |allows: bool| [Instruction(MOVE, 0, 0, allows.into()), Instruction(EXIT, 0, 0, 0)];
     let mut program = vec![load(kind, 0), mask(kind, 0xffff), load(major, 4), load(minor, 8)];
     for (its_major, its_minor) in devices {
+        // A mismatch skips the remaining comparisons of this device, and the two instructions that allow it.
         let rest = 2 + i16::from(its_minor.is_some());
         program
             .extend([skip_unless(kind, BPF_DEVCG_DEV_CHAR, rest + 1), skip_unless(major, *its_major, rest)]);
