@@ -2,10 +2,13 @@
 
 use std::ops::Range;
 
+use sandkeeper_vocabulary::tokens::{API_PREFIX, JOIN_PREFIX, PREVIEW_PREFIX, SANDBOX_PREFIX, VOLUME_PREFIX};
+
 use crate::e2b_key::E2B_KEY_PREFIX;
 
-/// The prefixes of all tokens that control nodes and gateways issue.
-const TOKEN_PREFIXES: [&str; 6] = ["skt_", "skj_", "sks_", "skp_", "skv_", E2B_KEY_PREFIX];
+/// The prefixes of the tokens that are recognized.
+const TOKEN_PREFIXES: [&str; 6] =
+    [API_PREFIX, JOIN_PREFIX, SANDBOX_PREFIX, PREVIEW_PREFIX, VOLUME_PREFIX, E2B_KEY_PREFIX];
 /// A shorter word is not a token.
 const MIN_TOKEN_BYTES: usize = 20;
 
