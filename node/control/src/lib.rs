@@ -1,7 +1,8 @@
 //! A control node. [`server::run`] assembles it from the crates in this directory.
 //!
 //! This crate owns startup, shutdown, the async runtimes and the HTTP port, and re-exports the public items of its parts.
-//! The replicated core is `log`, `consensus` and `leader`. `ingress`, `api` and `maintenance` surround it.
+//! The replicated core is `log`, `consensus` and `leader`. `settings`, `metrics`, `wire`, `ingress`, `api` and
+//! `maintenance` surround it.
 
 mod api_runtime;
 mod assembly;

@@ -2,10 +2,10 @@
 //!
 //! Internal to Sandkeeper: any release may change it. Programs use `sandkeeper-control`.
 //!
-//! It owns the Raft group, the peer port, the applied state and its history, and the node's settings, certificates and
-//! metrics. It writes the history index itself, and entries and snapshots through `sandkeeper-control-log`.
-//! It decides nothing about sandboxes, and calls no agent. openraft
-//! implements the algorithm of <https://raft.github.io/raft.pdf>, and this crate supplies its network, timers and state machine.
+//! It owns the Raft group, the peer port, the applied state and its history, and the node's certificates. It writes the
+//! history index itself, and entries and snapshots through `sandkeeper-control-log`. It decides nothing about sandboxes, and
+//! calls no agent. openraft implements the algorithm of <https://raft.github.io/raft.pdf>, and this crate supplies its
+//! network, timers and state machine.
 //!
 //! # Terms and elections
 //!
@@ -61,10 +61,8 @@
 )]
 
 pub mod clock;
-
 pub mod disk;
 pub mod history;
-pub mod metrics;
 pub mod raft;
 pub mod replica;
 pub mod security;

@@ -16,7 +16,7 @@ pub struct BackupMetrics {
 }
 
 impl BackupMetrics {
-    pub(super) fn register(&self, to: &mut Registry) {
+    pub(crate) fn register(&self, to: &mut Registry) {
         to.register(
             "backup_interval_seconds",
             "Interval between scheduled backups; 0 if this node would take none",

@@ -35,7 +35,7 @@ impl Default for CreateMetrics {
 }
 
 impl CreateMetrics {
-    pub(super) fn register(&self, to: &mut Registry) {
+    pub(crate) fn register(&self, to: &mut Registry) {
         let help = "Time from the arrival of a create at this node to its response, by mode and outcome";
         to.register("create_seconds", help, self.0.clone());
     }

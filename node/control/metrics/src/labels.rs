@@ -34,7 +34,7 @@ pub struct OneLabel {
 
 /// The name of a control node.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(super) struct MemberLabel(pub(super) String);
+pub(crate) struct MemberLabel(pub(crate) String);
 
 impl EncodeLabelSet for MemberLabel {
     fn encode(&self, encoder: &mut LabelSetEncoder<'_>) -> fmt::Result {
@@ -72,8 +72,8 @@ fn label(encoder: &mut LabelSetEncoder<'_>, name: &str, value: &str) -> fmt::Res
 
 /// A gauge that is never negative.
 pub type Number = Gauge<u64, AtomicU64>;
-pub(super) type Numbers = Family<OneLabel, Number>;
+pub(crate) type Numbers = Family<OneLabel, Number>;
 
-pub(super) fn set(family: &Numbers, name: &'static str, value: &'static str, number: u64) {
+pub(crate) fn set(family: &Numbers, name: &'static str, value: &'static str, number: u64) {
     family.get_or_create(&OneLabel { name, value }).set(number);
 }

@@ -1,7 +1,11 @@
 //! The metrics of a control node.
 //!
-//! This file has those that other modules update through `Arc<Metrics>`. `scraped` has those that are computed at each
+//! Internal to Sandkeeper: any release may change it. Programs use `sandkeeper-control`.
+//!
+//! This file has those that other crates update through `Arc<Metrics>`. `scraped` has those that are computed at each
 //! scrape, and the other modules those of their subjects.
+
+#![allow(missing_docs, reason = "only sibling crates use what is not re-exported")]
 
 mod backups;
 mod creates;
@@ -246,6 +250,9 @@ impl Metrics {
 mod tests {
     use std::time::Duration;
 
+    use sandkeeper_control_consensus::history::digests_of;
+    use sandkeeper_control_consensus::raft::history::Fetching;
+    use sandkeeper_control_consensus::raft::node::{NodeStatus, Role};
     use sandkeeper_control_log::raft_types::Member;
     use sandkeeper_control_log::storage::log::LogStats;
     use sandkeeper_control_log::storage::space::DiskUsage;
@@ -253,9 +260,6 @@ mod tests {
     use test_lives::world::World;
 
     use super::*;
-    use crate::history::digests_of;
-    use crate::raft::history::Fetching;
-    use crate::raft::node::{NodeStatus, Role};
 
     fn status(state: &State) -> NodeStatus {
         NodeStatus {

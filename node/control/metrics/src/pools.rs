@@ -4,7 +4,7 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::registry::Registry;
 use sandkeeper_statemachine::{PoolDemand, State};
 
-use super::labels::Number;
+use crate::labels::Number;
 
 /// The most pools that get a label of their own.
 const MAX_POOLS: usize = 256;
@@ -15,7 +15,7 @@ const OTHER_POOLS: &str = "_other";
 type Gauges<const LABELS: usize> = Family<[(&'static str, String); LABELS], Number>;
 
 #[derive(Default)]
-pub(super) struct PoolMetrics {
+pub(crate) struct PoolMetrics {
     waiting: Gauges<2>,
     agents: Gauges<1>,
     empty_agents: Gauges<1>,
@@ -23,7 +23,7 @@ pub(super) struct PoolMetrics {
 }
 
 impl PoolMetrics {
-    pub(super) fn register(&self, to: &mut Registry) {
+    pub(crate) fn register(&self, to: &mut Registry) {
         to.register(
             "pool_waiting",
             "What the sandboxes that wait for capacity request, by pool and resource",
@@ -42,7 +42,7 @@ impl PoolMetrics {
         );
     }
 
-    pub(super) fn compute(&self, state: &State) {
+    pub(crate) fn compute(&self, state: &State) {
         self.waiting_for_quota.set(state.count_waiting_for_quota());
         self.waiting.clear();
         self.agents.clear();

@@ -7,16 +7,16 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
+use sandkeeper_control_consensus::raft::node::{MemberHealth, NodeStatus, Role};
 use sandkeeper_control_log::storage::log::LogStats;
 use sandkeeper_control_log::storage::space::DiskUsage;
 use sandkeeper_statemachine::{AgentStatus, Capacity, Phase, Pressure, State, Timestamp};
 
-use super::labels::{MemberLabel, Number, Numbers, set};
-use crate::raft::node::{MemberHealth, NodeStatus, Role};
+use crate::labels::{MemberLabel, Number, Numbers, set};
 
 /// The metrics that are computed at each scrape.
 #[derive(Default)]
-pub(super) struct Scraped {
+pub(crate) struct Scraped {
     term: Number,
     is_leader: Number,
     has_leader: Number,
@@ -83,7 +83,7 @@ pub struct Sources<'a> {
 }
 
 impl Scraped {
-    pub(super) fn register(&self, to: &mut Registry) {
+    pub(crate) fn register(&self, to: &mut Registry) {
         to.register("raft_term", "Current Raft term", self.term.clone());
         to.register(
             "raft_is_leader",
@@ -190,7 +190,7 @@ impl Scraped {
         to.register("disk_low", "1 if free disk space is low", self.disk_low.clone());
     }
 
-    pub(super) fn compute(&self, sources: &Sources<'_>) {
+    pub(crate) fn compute(&self, sources: &Sources<'_>) {
         self.compute_raft(sources.status, sources.serves);
         self.compute_members(sources.status);
         self.compute_state(sources.state);
@@ -247,6 +247,7 @@ impl Scraped {
 
     fn compute_state(&self, state: &State) {
         self.revision.set(state.revision());
+        // Suspended sandboxes are RUNNING or STOPPED in the state, but count as a phase of their own.
         for &phase in Phase::ALL {
             let suspended = match phase {
                 Phase::Running => state.count_suspended(),

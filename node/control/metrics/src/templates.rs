@@ -8,7 +8,7 @@ use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use prometheus_client::registry::Registry;
 use sandkeeper_statemachine::{Event, EventKind, State, TemplateStart, Timestamp};
 
-use super::labels::{Number, Numbers, OneLabel, set};
+use crate::labels::{Number, Numbers, OneLabel, set};
 
 const HIT: OneLabel = OneLabel { name: "result", value: "hit" };
 const MISS: OneLabel = OneLabel { name: "result", value: "miss" };
@@ -47,7 +47,7 @@ impl Default for TemplateMetrics {
 }
 
 impl TemplateMetrics {
-    pub(super) fn register(&self, to: &mut Registry) {
+    pub(crate) fn register(&self, to: &mut Registry) {
         to.register("claims", "Creates from a template, by result", self.claims.clone());
         let help = "Creates from a template with a pool that found no warm instance";
         to.register("warm_pool_misses", help, self.pool_misses.clone());
@@ -94,7 +94,7 @@ impl TemplateMetrics {
         self.claim_seconds.get_or_create(&start).observe(time.as_secs_f64());
     }
 
-    pub(super) fn compute(&self, state: &State, now: Timestamp) {
+    pub(crate) fn compute(&self, state: &State, now: Timestamp) {
         let mut ready = 0;
         let mut starting = 0;
         let mut target = 0;

@@ -6,11 +6,11 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
+use sandkeeper_control_consensus::security::{NodeSecurity, Port};
 use sandkeeper_transport::tls::Credentials;
 use sandkeeper_vocabulary::nanos::SECOND;
 
-use super::labels::OneLabel;
-use crate::security::{NodeSecurity, Port};
+use crate::labels::OneLabel;
 
 #[derive(Default)]
 pub struct TlsMetrics {
@@ -20,7 +20,7 @@ pub struct TlsMetrics {
 }
 
 impl TlsMetrics {
-    pub(super) fn register(&self, to: &mut Registry) {
+    pub(crate) fn register(&self, to: &mut Registry) {
         to.register(
             "tls_certificate_expiry_timestamp_seconds",
             "Unix time at which this node's certificate or one of its CAs expires; 0 without a certificate",

@@ -7,7 +7,7 @@ use sandkeeper_statemachine::{
 };
 use sandkeeper_vocabulary::nanos::SECOND;
 
-use super::labels::{Number, Numbers, set};
+use crate::labels::{Number, Numbers, set};
 
 #[derive(Default)]
 pub struct VolumeMetrics {
@@ -33,7 +33,7 @@ pub struct VolumeMetrics {
 }
 
 impl VolumeMetrics {
-    pub(super) fn register(&self, to: &mut Registry) {
+    pub(crate) fn register(&self, to: &mut Registry) {
         for (name, help, counter) in [
             ("volume_checkpoints", "Checkpoints recorded", &self.checkpoints),
             ("volume_pins_broken", "Volumes unpinned without a final checkpoint", &self.pins_broken),
@@ -88,7 +88,7 @@ impl VolumeMetrics {
         counter.inc();
     }
 
-    pub(super) fn compute(&self, state: &State, now: Timestamp, failing_transfers: usize) {
+    pub(crate) fn compute(&self, state: &State, now: Timestamp, failing_transfers: usize) {
         for (kind, label) in [
             (VolumeKind::Named, "named"),
             (VolumeKind::Home, "home"),

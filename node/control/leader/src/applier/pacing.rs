@@ -70,7 +70,9 @@ mod tests {
         let mut pacing = Pacing::default();
         let now = Instant::now();
         let mut round = |starts, at| {
-            pacing.starts.extend((0..starts).map(|_| Start { agent: "a".parse().unwrap(), id: SandboxId::Fast([0; 16]) }));
+            pacing.starts.extend(
+                (0..starts).map(|_| Start { agent: "a".parse().unwrap(), id: SandboxId::Fast([0; 16]) }),
+            );
             (pacing.take_due(at).len(), pacing.due())
         };
         assert_eq!(round(0, now), (0, None));

@@ -107,10 +107,16 @@ mod tests {
     fn a_restored_cluster_collects_only_once_confirmed_and_under_its_own_id() {
         assert_eq!(collectable(&World::with_agent().state), None);
         let mut world = World::with_volumes();
-        assert_eq!(collectable(&world.state), Some(RecordedStore { cluster: Uuid::nil(), url: "s3://bucket".to_owned() }));
+        assert_eq!(
+            collectable(&world.state),
+            Some(RecordedStore { cluster: Uuid::nil(), url: "s3://bucket".to_owned() })
+        );
         world.run(Command::RestoreCluster { cluster_id: Uuid::max() }, Actor::Leader);
         assert_eq!(collectable(&world.state), None);
         world.run(Command::ConfirmRestore, Actor::Leader);
-        assert_eq!(collectable(&world.state), Some(RecordedStore { cluster: Uuid::max(), url: "s3://bucket".to_owned() }));
+        assert_eq!(
+            collectable(&world.state),
+            Some(RecordedStore { cluster: Uuid::max(), url: "s3://bucket".to_owned() })
+        );
     }
 }
