@@ -16,14 +16,10 @@
 //! Every wait has a deadline of our own, because openraft may drop waiters without waking them (#1761).
 
 mod admission;
-mod apply_backlog;
 pub mod bootstrap;
 pub mod codec;
-#[cfg(debug_assertions)]
-mod corruption;
 pub mod digests;
 mod fatal;
-mod folding;
 #[cfg(test)]
 mod fuzz;
 pub mod history;

@@ -17,8 +17,8 @@ use tokio::task::{JoinHandle, spawn_blocking};
 use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::folding::decoded;
 use super::state_machine::StateMachine;
+use super::state_machine::folding::decoded;
 
 /// Entries that are left to openraft. Each may have hundreds of events, and costs several times as much there.
 const ENTRIES_LEFT_TO_RAFT: u64 = 16;

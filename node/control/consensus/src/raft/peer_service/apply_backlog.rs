@@ -9,7 +9,7 @@ use openraft::raft::AppendEntriesRequest;
 use sandkeeper_control_log::raft_types::TypeConfig;
 use tokio::time::Instant;
 
-use super::codec::entries_bytes;
+use crate::raft::codec::entries_bytes;
 use crate::replica::Replica;
 
 /// After this many bytes, a stream waits until the entries that it has committed are applied.

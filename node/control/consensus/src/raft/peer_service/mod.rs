@@ -1,5 +1,7 @@
 //! The gRPC `PeerService` and its server.
 
+mod apply_backlog;
+
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -36,7 +38,7 @@ use tonic::service::interceptor::InterceptedService;
 use tonic::{Request, Response, Status, Streaming};
 use tower::util::MapRequestLayer;
 
-use super::apply_backlog::ApplyBacklog;
+use self::apply_backlog::ApplyBacklog;
 use super::codec::{self, CodecError, MAX_MESSAGE_BYTES};
 use super::messages::{WireAppendResult, WireVoteRequest};
 use super::node::RaftNode;

@@ -10,33 +10,33 @@ use sandkeeper_statemachine::{Applied as CoreApplied, State};
 
 #[cfg(debug_assertions)]
 use super::corruption::Corruption;
-use super::snapshots::SnapshotState;
 use crate::history::checkpoints::Checkpoint;
 use crate::history::{AppliedEntry, Recorder};
+use crate::raft::snapshots::SnapshotState;
 use crate::replica::View;
 
 /// What is recorded while entries are folded.
-pub(super) struct Folding {
+pub(in crate::raft) struct Folding {
     /// Where in the log a revision is, and the newest entries.
-    pub(super) recorder: Recorder,
+    pub(in crate::raft) recorder: Recorder,
     /// How much log there is since the last snapshot.
-    pub(super) snapshots: SnapshotState,
+    pub(in crate::raft) snapshots: SnapshotState,
     #[cfg(debug_assertions)]
     corruption: Corruption,
 }
 
 /// The effect of one log entry.
-pub(super) struct Folded {
+pub(in crate::raft) struct Folded {
     /// What its proposer gets.
-    pub(super) result: Applied,
+    pub(in crate::raft) result: Applied,
     /// The entry, if it is part of the history.
-    pub(super) history: Option<AppliedEntry>,
+    pub(in crate::raft) history: Option<AppliedEntry>,
 }
 
 impl Folding {
     /// # Errors
     /// In debug builds, if the environment's corruption setting is invalid.
-    pub(super) fn new(recorder: Recorder, snapshots: SnapshotState) -> io::Result<Self> {
+    pub(in crate::raft) fn new(recorder: Recorder, snapshots: SnapshotState) -> io::Result<Self> {
         Ok(Self {
             recorder,
             snapshots,
@@ -46,7 +46,7 @@ impl Folding {
     }
 
     /// Applies an entry.
-    pub(super) fn fold(&mut self, view: &mut View, entry: LogEntry) -> io::Result<Folded> {
+    pub(in crate::raft) fn fold(&mut self, view: &mut View, entry: LogEntry) -> io::Result<Folded> {
         let LogEntry { log_id, payload } = entry;
         self.recorder.pass(position_before(log_id.index(), &view.state));
         let folded = match payload {
@@ -88,7 +88,7 @@ impl Folding {
 }
 
 /// Decodes the entry in advance if possible, so that folding need not.
-pub(super) fn decoded(entry: LogEntry) -> LogEntry {
+pub(in crate::raft) fn decoded(entry: LogEntry) -> LogEntry {
     match entry.payload {
         EntryPayload::Normal(data) => {
             LogEntry { payload: EntryPayload::Normal(data.into_decoded()), ..entry }
@@ -101,11 +101,11 @@ fn term_of(log_id: LogId) -> u64 {
     log_id.committed_leader_id().term
 }
 
-pub(super) fn position_before(index: u64, state: &State) -> Checkpoint {
+pub(in crate::raft) fn position_before(index: u64, state: &State) -> Checkpoint {
     Checkpoint { index, revision: state.revision(), digest: state.history_digest() }
 }
 
-pub(super) fn panic_text(panic: &(dyn Any + Send)) -> &str {
+pub(in crate::raft) fn panic_text(panic: &(dyn Any + Send)) -> &str {
     let text = panic.downcast_ref::<String>().map(String::as_str);
     text.or_else(|| panic.downcast_ref::<&str>().copied()).unwrap_or("it panicked")
 }

@@ -7,6 +7,10 @@
 //! Architecture invariant: the state lives in memory only. After a restart it is the newest snapshot and the
 //! committed entries after it, which openraft applies again.
 
+#[cfg(debug_assertions)]
+mod corruption;
+pub(super) mod folding;
+
 use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -24,8 +28,8 @@ use sandkeeper_failpoints::{Mark, mark};
 use sandkeeper_statemachine::State;
 use tokio::task::yield_now;
 
+use self::folding::{Folding, decoded, position_before};
 use super::fatal::PanicGuard;
-use super::folding::{Folding, decoded, position_before};
 use super::local_node::LocalNode;
 use super::snapshots::{
     self, LoadedSnapshot, Snapshot, SnapshotBuilder, SnapshotHeader, SnapshotState, whole,

@@ -5,14 +5,14 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
-use super::assembler::Assembler;
+use super::block::assembler::Assembler;
 use super::database::Database;
+use super::databases::places::Places;
 use super::end::{self, EndRecord};
 use super::journal::{self, Journal, JournalStart, Replay};
 use super::meta::Meta;
 use super::newest::later_database_message;
 use super::options::{Hooks, LogOptions};
-use super::places::Places;
 use super::promised::Promised;
 use super::{HistoryStart, databases};
 use crate::raft_types::{LogEntry, LogId};
@@ -146,5 +146,5 @@ pub fn read_database(
 
 /// Checks the `places` file of the database in `dir`, if it has one. Returns the number of its blocks.
 pub fn places(dir: &Path) -> Option<io::Result<u64>> {
-    super::places::exist(dir).then(|| Places::check(dir))
+    databases::places::exist(dir).then(|| Places::check(dir))
 }

@@ -12,34 +12,30 @@
 //!
 //! One thread (`writer`) takes appends, votes, truncations and purges from a queue, in order. It makes all queued
 //! appends durable with one write and one `fdatasync` of the [`journal`], and only then acknowledges them. Another
-//! thread (`flusher`) inserts them into the newest database, which is synced when it is sealed and rebuilt from the
+//! thread (`writer::flusher`) inserts them into the newest database, which is synced when it is sealed and rebuilt from the
 //! journal at each start. Entries are readable from memory (`tail`) as soon as they are appended. Entries that Raft
 //! purges stay in the same databases as history until they are trimmed. Entries that a snapshot skipped are fetched
 //! from a peer (`fetched`). Databases are removed whole, because deleting keys in sled is slow and never frees space.
 //!
-//! A simulation replaces the files and threads with a [`MemoryDisk`] and one task (`memory_writer`).
+//! A simulation replaces the files and threads with a [`MemoryDisk`] and one task (`writer::memory`).
 //!
 //! # Formats
 //!
 //! `block` describes the values of the log databases, `journal::record` what the journal is made of, `meta` the other
 //! records. All carry a magic, a version and a CRC.
 
-mod assembler;
 mod block;
 pub mod check;
 mod database;
 mod databases;
 mod end;
 mod fetched;
-mod flusher;
 mod journal;
 mod memory_disk;
-mod memory_writer;
 mod meta;
 mod newest;
 mod open;
 mod options;
-mod places;
 mod promised;
 mod reader;
 mod reaper;

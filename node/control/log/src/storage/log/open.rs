@@ -7,7 +7,6 @@ use std::time::{Duration, Instant};
 
 use super::databases::{Databases, META, Removed};
 use super::end::{self, EndFile, EndRecord};
-use super::flusher::Flusher;
 use super::journal::{Journal, JournalStart};
 use super::meta::{Age, Meta};
 use super::newest::from_journal;
@@ -17,6 +16,7 @@ use super::shared::{Backend, Shared};
 use super::stats::Counters;
 use super::tail::{Bounds, Tail};
 use super::writer::Writer;
+use super::writer::flusher::Flusher;
 use crate::storage::StorageError;
 
 /// Progress is logged after this time, so that a slow start does not look like a hang.

@@ -22,7 +22,7 @@ use super::shared::{Backend, Shared};
 use super::stats::{Counters, LogStats};
 use super::tail::Truncation;
 use super::writer::{Append, Done, Operation, QUEUE};
-use super::{databases, memory_writer, open, reaper};
+use super::{databases, open, reaper, writer};
 use crate::raft_types::{LogEntry, LogId, TypeConfig, Vote};
 use crate::storage::StorageError;
 use crate::storage::files::failed;
@@ -67,7 +67,7 @@ impl LogStore {
     /// names the log in messages.
     pub fn in_memory(disk: &MemoryDisk, dir: &Path) -> Self {
         let (operations, queue) = mpsc::channel(QUEUE);
-        let shared = memory_writer::start(disk, dir, queue);
+        let shared = writer::memory::start(disk, dir, queue);
         let options = LogOptions::default();
         Self { shared, operations, options, threads: Arc::default(), turn: Arc::default() }
     }

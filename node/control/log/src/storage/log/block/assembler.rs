@@ -2,7 +2,7 @@
 
 use bytes::BytesMut;
 
-use super::block::{self, Block, BlockError, Kind};
+use super::{Block, BlockError, Header, Kind, decode_entry};
 use crate::raft_types::LogEntry;
 
 /// An entry of which some parts have been seen.
@@ -15,19 +15,19 @@ struct Parts {
 
 /// Assembles entries from blocks.
 #[derive(Default)]
-pub(super) struct Assembler {
+pub(in crate::storage::log) struct Assembler {
     parts: Option<Parts>,
 }
 
 impl Assembler {
     /// Consumes the next block and yields the entries that it completes. After an error, resumes at the next whole
     /// entry.
-    pub(super) fn take(
+    pub(in crate::storage::log) fn take(
         &mut self,
         key: &[u8],
         value: &[u8],
         each: &mut dyn FnMut(LogEntry),
-    ) -> Result<block::Header, BlockError> {
+    ) -> Result<Header, BlockError> {
         let before = self.parts.take();
         let block = Block::decode(key, value)?;
         let header = &block.header;
@@ -45,7 +45,7 @@ impl Assembler {
         let mut bytes = before.map_or_else(BytesMut::new, |parts| parts.bytes);
         bytes.extend_from_slice(block.body());
         if header.part + 1 == header.count {
-            each(block::decode_entry(header.first, bytes.freeze())?);
+            each(decode_entry(header.first, bytes.freeze())?);
         } else {
             self.parts =
                 Some(Parts { index: header.first, count: header.count, next: header.part + 1, bytes });
@@ -54,7 +54,7 @@ impl Assembler {
     }
 
     /// The index of an entry whose last parts are missing.
-    pub(super) fn unfinished(&self) -> Option<u64> {
+    pub(in crate::storage::log) fn unfinished(&self) -> Option<u64> {
         self.parts.as_ref().map(|parts| parts.index)
     }
 }

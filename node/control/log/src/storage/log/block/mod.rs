@@ -23,6 +23,7 @@
 //! An encoded entry: its term (8 bytes), its kind (0 blank, 1 normal, 2 membership), its payload: the bytes of
 //! [`EntryData`], or the membership in bincode.
 
+pub(super) mod assembler;
 mod build;
 mod compression;
 

@@ -1,6 +1,8 @@
 //! The databases of the log, ordered by first index. The newest receives writes. The others are sealed, and opened on
 //! demand.
 
+pub(super) mod places;
+
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -9,9 +11,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::Mutex;
 
+use self::places::Places;
 use super::database::{Database, Want};
 use super::options::Hooks;
-use super::places::{self, Places};
 use super::sled_directory::sled_file_bytes;
 use super::stats::Counters;
 use super::{end, journal};

@@ -22,11 +22,11 @@ use std::path::Path;
 
 use bytes::{BufMut as _, BytesMut};
 
-use super::block::{self, Block, Kind, MAX_VALUE_BYTES};
-use super::database::{Database, Want};
 use crate::raft_types::LogEntry;
 use crate::storage::StorageError;
 use crate::storage::files::{failed, sync_directory, write_atomically};
+use crate::storage::log::block::{self, Block, Kind, MAX_VALUE_BYTES};
+use crate::storage::log::database::{Database, Want};
 
 const NAME: &str = "places";
 const MAGIC: [u8; 8] = *b"SKLP\x01\0\0\0";
@@ -36,7 +36,7 @@ const PIECE_BYTES: usize = 4 << 20;
 
 /// The position of one block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Place {
+pub(in crate::storage::log) struct Place {
     first: u64,
     part: u16,
     offset: u64,
@@ -44,12 +44,12 @@ pub(super) struct Place {
 }
 
 /// Whether a database's directory has a `places` file.
-pub(super) fn exist(dir: &Path) -> bool {
+pub(in crate::storage::log) fn exist(dir: &Path) -> bool {
     dir.join(NAME).exists()
 }
 
 /// Removes the `places` file durably.
-pub(super) fn remove(dir: &Path) -> Result<(), StorageError> {
+pub(in crate::storage::log) fn remove(dir: &Path) -> Result<(), StorageError> {
     let path = dir.join(NAME);
     if path.exists() {
         fs::remove_file(&path).map_err(failed("remove", &path))?;
@@ -59,7 +59,7 @@ pub(super) fn remove(dir: &Path) -> Result<(), StorageError> {
 }
 
 /// Finds the places of all blocks of a database.
-pub(super) fn find(database: &Database, dir: &Path) -> Result<Vec<Place>, StorageError> {
+pub(in crate::storage::log) fn find(database: &Database, dir: &Path) -> Result<Vec<Place>, StorageError> {
     let mut blocks = HashMap::new();
     database.for_each_block(|key, value| {
         blocks.insert(
@@ -121,7 +121,7 @@ fn scan_piece(piece: &[u8], begins: u64, blocks: &mut HashMap<Vec<u8>, Wanted>) 
 }
 
 /// Writes the `places` file.
-pub(super) fn write(dir: &Path, places: &[Place]) -> Result<(), StorageError> {
+pub(in crate::storage::log) fn write(dir: &Path, places: &[Place]) -> Result<(), StorageError> {
     let mut bytes = MAGIC.to_vec();
     for place in places {
         bytes.put_u64_le(place.first);
@@ -134,7 +134,7 @@ pub(super) fn write(dir: &Path, places: &[Place]) -> Result<(), StorageError> {
 }
 
 /// The places of one database, open for reading.
-pub(super) struct Places {
+pub(in crate::storage::log) struct Places {
     records: File,
     data: File,
     count: u64,
@@ -142,7 +142,7 @@ pub(super) struct Places {
 
 impl Places {
     /// `None` if there are none.
-    pub(super) fn open(dir: &Path) -> Option<Self> {
+    pub(in crate::storage::log) fn open(dir: &Path) -> Option<Self> {
         let places = File::open(dir.join(NAME)).ok()?;
         let data = File::open(dir.join("db")).ok()?;
         let mut magic = [0; MAGIC.len()];
@@ -155,7 +155,7 @@ impl Places {
     ///
     /// # Errors
     /// Returns the first problem.
-    pub(super) fn check(dir: &Path) -> io::Result<u64> {
+    pub(in crate::storage::log) fn check(dir: &Path) -> io::Result<u64> {
         let places =
             Self::open(dir).ok_or_else(|| io::Error::other("it is unreadable or has an invalid header"))?;
         let length = places.records.metadata()?.len();
@@ -179,7 +179,7 @@ impl Places {
     ///
     /// # Errors
     /// If a block is not where it should be.
-    pub(super) fn read(&self, want: &mut Want, out: &mut Vec<LogEntry>) -> io::Result<()> {
+    pub(in crate::storage::log) fn read(&self, want: &mut Want, out: &mut Vec<LogEntry>) -> io::Result<()> {
         let Some(mut at) = self.at_or_before(want.next)? else { return Ok(()) };
         while at < self.count && !want.is_satisfied() {
             let block = self.block(at)?;

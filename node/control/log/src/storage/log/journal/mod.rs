@@ -22,7 +22,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use self::record::{Change, Header, RecordError, SECTOR};
-use super::assembler::Assembler;
+use super::block::assembler::Assembler;
 use super::block::{self, BlockError, EncodedBlock};
 use super::options::{BACKGROUND_WRITE_BYTES, Hooks, LogOptions};
 use super::stats::Counters;

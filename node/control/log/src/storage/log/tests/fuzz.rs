@@ -2,10 +2,10 @@
 use test_fuzz::fuzz;
 
 use super::super::block::{self, Block, BlockBuilder, Kind};
+use super::super::databases::places::Places;
 use super::super::end;
 use super::super::journal::record::{self, Change, Header};
 use super::super::meta::fuzz_record;
-use super::super::places::Places;
 use super::*;
 
 /// One whose block is compressed.

@@ -12,13 +12,13 @@ use std::thread::{self, JoinHandle};
 
 use parking_lot::{Condvar, Mutex, MutexGuard};
 
-use super::block::{BlockBuilder, EncodedBlock};
-use super::database::Database;
-use super::options::BACKGROUND_WRITE_BYTES;
-use super::shared::{Shared, guarded};
 use crate::raft_types::{LogEntry, LogId};
 use crate::storage::StorageError;
 use crate::storage::files::failed;
+use crate::storage::log::block::{BlockBuilder, EncodedBlock};
+use crate::storage::log::database::Database;
+use crate::storage::log::options::BACKGROUND_WRITE_BYTES;
+use crate::storage::log::shared::{Shared, guarded};
 
 /// The writer blocks while more than this is queued: the size of the largest group of appends.
 const WAITING_BYTES: usize = 4 << 20;
@@ -29,14 +29,14 @@ const BATCH_DIVISOR: usize = 4;
 
 /// Consecutive durable appends.
 #[derive(Default)]
-pub(super) struct Group {
+pub(in crate::storage::log) struct Group {
     /// The entries of each append. They are passed on as they are, because freeing them would take a tenth of the writer's time.
     pub appends: Vec<Vec<LogEntry>>,
-    /// The number of the last one, see [`super::tail::Tail::append`].
+    /// The number of the last one, see [`crate::storage::log::tail::Tail::append`].
     pub last: u64,
     /// What was known to be committed when it was written.
     pub committed: Option<LogId>,
-    /// Of all entries, by [`super::block::weight`].
+    /// Of all entries, by [`crate::storage::log::block::weight`].
     pub bytes: usize,
 }
 
@@ -49,7 +49,7 @@ impl Group {
     }
 
     /// Its entries as blocks.
-    pub(super) fn blocks(&self) -> Result<Vec<EncodedBlock>, StorageError> {
+    pub(in crate::storage::log) fn blocks(&self) -> Result<Vec<EncodedBlock>, StorageError> {
         BlockBuilder::blocks_of(self.appends.iter().flatten(), self.committed)
     }
 }
@@ -69,7 +69,7 @@ struct Queue {
 }
 
 /// The writer's handle to the flusher thread.
-pub(super) struct Flusher {
+pub(in crate::storage::log) struct Flusher {
     queue: Arc<Queue>,
     /// The batch that has not been queued yet.
     gathered: Option<(Arc<Database>, Group)>,
@@ -79,7 +79,10 @@ pub(super) struct Flusher {
 }
 
 impl Flusher {
-    pub(super) fn start(shared: Arc<Shared>, tail_cache_bytes: usize) -> Result<Self, StorageError> {
+    pub(in crate::storage::log) fn start(
+        shared: Arc<Shared>,
+        tail_cache_bytes: usize,
+    ) -> Result<Self, StorageError> {
         let root = shared.root.clone();
         let queue = Arc::new(Queue { shared, state: Mutex::default(), changed: Condvar::new() });
         let thread_queue = Arc::clone(&queue);
@@ -93,7 +96,11 @@ impl Flusher {
     }
 
     /// Adds a group for the newest database. Blocks while the queue is full.
-    pub(super) fn put(&mut self, database: &Arc<Database>, group: Group) -> Result<(), StorageError> {
+    pub(in crate::storage::log) fn put(
+        &mut self,
+        database: &Arc<Database>,
+        group: Group,
+    ) -> Result<(), StorageError> {
         let (target, gathered) =
             self.gathered.get_or_insert_with(|| (Arc::clone(database), Group::default()));
         assert!(Arc::ptr_eq(target, database), "the flusher catches up before the newest database changes");
@@ -115,7 +122,7 @@ impl Flusher {
     }
 
     /// Returns once every group is in its database.
-    pub(super) fn catch_up(&mut self) -> Result<(), StorageError> {
+    pub(in crate::storage::log) fn catch_up(&mut self) -> Result<(), StorageError> {
         self.queue_batch()?;
         self.queue.wait(|state| state.bytes > 0).map(drop)
     }

@@ -6,21 +6,25 @@ use std::sync::Arc;
 
 use tokio::sync::mpsc;
 
-use super::block::BlockBuilder;
-use super::fetched::FetchedLog;
-use super::memory_disk::{MemoryDisk, Scope, Write};
-use super::meta::HistoryStart;
-use super::shared::{Backend, Shared};
-use super::tail::{Purge, Reads, Tail};
-use super::writer::{Append, Operation, QUEUE};
+use super::{Append, Operation, QUEUE};
 use crate::raft_types::{LogId, Vote};
+use crate::storage::log::block::BlockBuilder;
+use crate::storage::log::fetched::FetchedLog;
+use crate::storage::log::memory_disk::{MemoryDisk, Scope, Write};
+use crate::storage::log::meta::HistoryStart;
+use crate::storage::log::shared::{Backend, Shared};
+use crate::storage::log::tail::{Purge, Reads, Tail};
 use crate::storage::{StorageError, describe};
 
 /// Small, so that short simulations also read from the disk.
 const TAIL_CACHE_BYTES: usize = 16 << 10;
 
 /// Opens the log on `disk`, and spawns its writer. The task ends with a shutdown, or when the queue has no senders.
-pub(super) fn start(disk: &MemoryDisk, root: &Path, queue: mpsc::Receiver<Operation>) -> Arc<Shared> {
+pub(in crate::storage::log) fn start(
+    disk: &MemoryDisk,
+    root: &Path,
+    queue: mpsc::Receiver<Operation>,
+) -> Arc<Shared> {
     // Opening a log makes all that it finds durable.
     disk.sync_now(Scope::All);
     let tail = Tail::new(&disk.bounds(), TAIL_CACHE_BYTES);

@@ -1,5 +1,8 @@
 //! The thread that performs log operations in order. It passes durable entries to the [`Flusher`].
 
+pub(super) mod flusher;
+pub(super) mod memory;
+
 use std::collections::VecDeque;
 use std::io;
 use std::sync::Arc;
@@ -8,12 +11,12 @@ use std::sync::mpsc::Sender;
 use openraft::storage::IOFlushed;
 use tokio::sync::{mpsc, oneshot};
 
+use self::flusher::{Flusher, Group};
 use super::block;
 use super::database::Database;
 use super::databases::{Databases, Removed};
 use super::end::{EndFile, EndRecord};
 use super::fetched::FetchedLog;
-use super::flusher::{Flusher, Group};
 use super::journal::{Journal, JournalStart};
 use super::meta::{HistoryStart, Meta};
 use super::newest::into_journal;
