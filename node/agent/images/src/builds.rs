@@ -14,7 +14,7 @@ use sandkeeper_volumes::disk_space::Level;
 use super::disk_space::Urgency;
 use super::pull::{Request, final_error};
 use super::registry::{LOGIN_ADVICE, Registry};
-use super::store::{PULLED, Store, local};
+use super::store::{Store, is_evictable, local};
 use super::{Image, ImageError, ImageName, Images, Layers, Progress, REPORT_INTERVAL};
 use crate::cluster_client::ClusterClient;
 
@@ -66,22 +66,27 @@ impl BuildStore {
         reference: &str,
         task: &v1::BuildTask,
         log: &Log,
-    ) -> Result<Base, String> {
-        let text = |error: ImageError| message(&error);
-        let pulls = task.recipe.iter().flat_map(|recipe| &recipe.options).any(|options| options.pull);
-        ImageName::check_unreserved(reference).map_err(text)?;
+    ) -> io::Result<Base> {
+        let for_user = |error: ImageError| io::Error::other(message(&error));
+        let always_pulls = task.recipe.iter().flat_map(|recipe| &recipe.options).any(|options| options.pull);
+        ImageName::check_unreserved(reference).map_err(for_user)?;
         let found = self.cluster.image(namespace, reference).await;
-        let found =
-            found.map_err(|status| format!("cannot look up image {reference}: {}", status.message()))?;
-        if pulls && found.is_some() {
+        let found = found.map_err(|status| {
+            io::Error::other(format!("cannot look up image {reference}: {}", status.message()))
+        })?;
+        if always_pulls && found.is_some() {
             log.note(&format!("{reference} is a cluster image, so it is not pulled from a registry"));
         }
         let (name, registry) = match found {
-            Some(image) => (ImageName::in_cluster(&image.namespace, &image.digest).map_err(text)?, None),
-            None => self.locate(namespace, ImageName::parse(reference).map_err(text)?, task, log).await?,
+            Some(image) => (ImageName::in_cluster(&image.namespace, &image.digest).map_err(for_user)?, None),
+            None => {
+                let name = ImageName::parse(reference).map_err(for_user)?;
+                self.locate(namespace, name, task, log).await.map_err(io::Error::other)?
+            }
         };
-        let (name, tag) = if pulls && name.digest().is_none() {
-            (self.images.latest(&name).await.map_err(text)?, Some(name))
+        // To follow a tag that has moved, the image is obtained by its digest, and then given the tag.
+        let (name, tag) = if always_pulls && name.digest().is_none() {
+            (self.images.latest(&name).await.map_err(for_user)?, Some(name))
         } else {
             (name, None)
         };
@@ -104,14 +109,18 @@ impl BuildStore {
             Ok::<_, Arc<ImageError>>(self.open(&image).await?)
         };
         let mut obtained = std::pin::pin!(obtained);
-        let mut noted = None;
+        let mut logged_stage = None;
         loop {
             if let Ok(base) = tokio::time::timeout(REPORT_INTERVAL, &mut obtained).await {
-                return base.map_err(|error| message(&error).replace(&name.to_string(), reference));
+                // The user knows the image by `reference`, not by its name in the store.
+                return base.map_err(|error| {
+                    io::Error::other(message(&error).replace(&name.to_string(), reference))
+                });
             }
             let stage =
                 self.images.0.single_flight.stage(&name).unwrap_or_else(|| *progress.subscribe().borrow());
-            if noted.replace(stage) != Some(stage) {
+            if logged_stage != Some(stage) {
+                logged_stage = Some(stage);
                 log.note(&format!("pulling image {reference}: {stage}"));
             }
         }
@@ -155,7 +164,7 @@ impl BuildStore {
         let inner = &self.images.0;
         let name = request.name.to_string();
         let record = inner.store.records(None).await?.into_iter().find(|record| record.name == name);
-        if let Some(record) = record.filter(|record| record.labels.contains_key(PULLED[0])) {
+        if let Some(record) = record.filter(|record| is_evictable(&record.labels)) {
             Box::pin(inner.pull(request, record.labels)).await?;
         }
         Ok(())
@@ -217,6 +226,6 @@ impl BuildStore {
         check: &dyn Fn(u64) -> io::Result<()>,
     ) -> io::Result<u64> {
         let limits = local::Limits { bytes: max_bytes, content: Content::Files, check };
-        local::apply(tar, root, self.store.ids, &limits).map_err(local::with_entry)
+        local::apply(tar, root, self.store.ids, &limits).map_err(io::Error::from)
     }
 }

@@ -34,11 +34,11 @@ const RETRY_FOR: Duration = Duration::from_mins(3);
 const FIRST_PAUSE: Duration = Duration::from_millis(20);
 const LONGEST_PAUSE: Duration = Duration::from_secs(2);
 /// The most unread bytes of a download.
-const WINDOW: u32 = 2 << 20;
+const WINDOW_BYTES: u32 = 2 << 20;
 /// The bytes in one message of an upload.
-const CHUNK: usize = 64 << 10;
+const UPLOAD_CHUNK_BYTES: usize = 64 << 10;
 /// The most concurrent uploads of one caller.
-const UPLOADS: usize = 4;
+const MAX_PARALLEL_UPLOADS: usize = 4;
 
 /// A client of all control nodes.
 #[derive(Clone, Debug)]
@@ -61,7 +61,7 @@ impl ClusterClient {
         let get = |channel| {
             let image = v1::ImageRef { namespace: namespace.to_owned(), name: name.to_owned() };
             let request = v1::GetImageRequest { r#ref: Some(image), read: None };
-            async move { in_time(ImageServiceClient::new(channel).get_image(request)).await }.boxed()
+            async move { with_timeout(ImageServiceClient::new(channel).get_image(request)).await }.boxed()
         };
         match self.call(get).await {
             Ok(response) => Ok(response.into_inner().image),
@@ -101,18 +101,20 @@ impl ClusterClient {
             self.keep(namespace, files.iter().map(|(digest, _)| (*digest).to_owned()).collect()).await?;
         let mut uploads = Vec::new();
         for &(digest, path) in files {
-            if present.insert(digest.to_owned()) {
+            if !present.contains(digest) {
+                // Two files may have the same digest.
+                present.insert(digest.to_owned());
                 uploads.push(self.call(move |channel| upload(channel, namespace, digest, path).boxed()));
             }
         }
-        stream::iter(uploads).buffer_unordered(UPLOADS).try_collect().await
+        stream::iter(uploads).buffer_unordered(MAX_PARALLEL_UPLOADS).try_collect().await
     }
 
     /// Returns those of these blobs that a namespace has, which then stay for a while.
     pub async fn keep(&self, namespace: &str, digests: Vec<String>) -> Result<BTreeSet<String>, Status> {
         let keep = |channel| {
             let request = v1::KeepBlobsRequest { namespace: namespace.to_owned(), names: digests.clone() };
-            async move { in_time(BlobServiceClient::new(channel).keep_blobs(request)).await }.boxed()
+            async move { with_timeout(BlobServiceClient::new(channel).keep_blobs(request)).await }.boxed()
         };
         Ok(self.call(keep).await?.into_inner().blobs.into_keys().collect())
     }
@@ -136,6 +138,7 @@ impl ClusterClient {
                 return Err(status);
             }
             tracing::debug!(%status, "a call to a control node failed; trying the next node");
+            // Calls that fail on one node together move on by only one node.
             self.turn.fetch_max(turn + 1, Ordering::Relaxed);
             sleep(backoff.advance()).await;
         }
@@ -152,8 +155,8 @@ impl ClusterClient {
         let address = address.ok_or_else(|| Status::unavailable("no control node is known"))?;
         let endpoint = sandkeeper_transport::endpoint(&address.to_string(), keepalive)
             .map_err(|error| Status::unavailable(error.to_string()))?
-            .initial_stream_window_size(WINDOW)
-            .initial_connection_window_size(WINDOW);
+            .initial_stream_window_size(WINDOW_BYTES)
+            .initial_connection_window_size(WINDOW_BYTES);
         Ok(self.dialer.connect_lazy_direct(endpoint, CONNECT_TIMEOUT))
     }
 }
@@ -172,7 +175,7 @@ fn is_transient(status: &Status) -> bool {
     }
 }
 
-async fn in_time<T>(response: impl Future<Output = Result<T, Status>>) -> Result<T, Status> {
+async fn with_timeout<T>(response: impl Future<Output = Result<T, Status>>) -> Result<T, Status> {
     let late = |_| Status::deadline_exceeded(format!("no response within {RESPONSE_TIMEOUT:?}"));
     timeout(RESPONSE_TIMEOUT, response).await.map_err(late)?
 }
@@ -181,13 +184,13 @@ async fn first_data(
     channel: Channel,
     request: v1::DownloadBlobRequest,
 ) -> Result<(Option<Bytes>, Download), Status> {
-    next_data(in_time(BlobServiceClient::new(channel).download_blob(request)).await?.into_inner()).await
+    next_data(with_timeout(BlobServiceClient::new(channel).download_blob(request)).await?.into_inner()).await
 }
 
 /// `None`: the blob has ended.
 async fn next_data(mut download: Download) -> Result<(Option<Bytes>, Download), Status> {
     loop {
-        let data = in_time(download.message()).await?.map(|message| message.data);
+        let data = with_timeout(download.message()).await?.map(|message| message.data);
         if !data.as_ref().is_some_and(Bytes::is_empty) {
             return Ok((data, download));
         }
@@ -206,7 +209,7 @@ async fn upload(channel: Channel, namespace: &str, digest: &str, path: &Path) ->
     };
     let message = |start, data, last| v1::UploadBlobRequest { start, data, last };
     // A read error ends the data early, and the control node then rejects the size.
-    let data = ReaderStream::with_capacity(file, CHUNK)
+    let data = ReaderStream::with_capacity(file, UPLOAD_CHUNK_BYTES)
         .map(move |data| message(None, data.unwrap_or_default(), false));
     let messages = stream::iter([message(Some(start), Bytes::new(), false)])
         .chain(data)

@@ -12,13 +12,13 @@ use parking_lot::{Mutex, MutexGuard};
 use sandkeeper_async::{blocking, try_blocking};
 use sandkeeper_volumes::disk_space::{Level, MIB, Space};
 
-use super::store::{PULLED, Store};
+use super::store::{Store, is_evictable};
 use super::{Image, ImageError, ImageName, Images, Inner};
 
 /// Disk space per downloaded byte: the byte itself, and about three more for the files of a gzip layer.
 const SPACE_PER_BYTE: u64 = 4;
 /// The most images whose last use is recorded. The others are ranked by pull time.
-const REMEMBERED: usize = 4096;
+const MAX_RECORDED_USES: usize = 4096;
 
 /// Whether a pull may evict other images.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -32,7 +32,7 @@ pub(super) enum Urgency {
 #[derive(Debug, Default)]
 pub(super) struct DiskSpace {
     /// Lets one pull reserve space at a time.
-    looking: tokio::sync::Mutex<()>,
+    reserving: tokio::sync::Mutex<()>,
     reserved: Arc<AtomicU64>,
     /// The last use of each image, by digest.
     used: Mutex<HashMap<String, Timestamp>>,
@@ -42,7 +42,7 @@ impl DiskSpace {
     /// Records a use of `image`.
     pub(super) fn note_use(&self, image: &Image) {
         let mut used = self.used();
-        if used.len() == REMEMBERED {
+        if used.len() == MAX_RECORDED_USES {
             used.clear();
         }
         used.insert(image.digest.clone(), Timestamp::now());
@@ -85,15 +85,17 @@ struct Disk {
 impl Images {
     /// Deletes something that can be built or pulled again, the cheapest first. False: nothing is left.
     pub async fn reclaim(&self) -> Result<bool, ImageError> {
-        let _alone = self.0.disk_space.looking.lock().await;
+        let _lock = self.0.disk_space.reserving.lock().await;
         let Some(disk) = self.0.store.disk().await? else { return Ok(false) };
         if let Some(cache) = self.0.root_images.get().cloned()
             && blocking(move || cache.evict_one_from(&disk.path)).await
         {
             return Ok(true);
         }
-        let Some(image) = self.0.unused(&Image::scratch().name, 0).await?.pop() else { return Ok(false) };
-        self.0.store.forget(&image).await?;
+        let Some(image) = self.0.removable_images(&Image::scratch().name, 0).await?.pop() else {
+            return Ok(false);
+        };
+        self.0.store.remove_name(&image).await?;
         tracing::info!(image, "removed an unused image to free disk space");
         Ok(true)
     }
@@ -128,7 +130,7 @@ impl Inner {
         fetched: u64,
         urgency: Urgency,
     ) -> Result<Reservation, ImageError> {
-        let _alone = self.disk_space.looking.lock().await;
+        let _lock = self.disk_space.reserving.lock().await;
         let needed = fetched.saturating_mul(SPACE_PER_BYTE);
         let mut unused = None;
         let mut only_needed = false;
@@ -136,17 +138,18 @@ impl Inner {
         while let Some(Disk { path, space }) = self.store.disk().await? {
             let space = space.outside(self.reserve);
             let taken = self.disk_space.reserved.load(Ordering::Relaxed).saturating_add(needed);
+            // The pull fails while `lacking` is above zero. Evictions aim higher, at the level of cached images.
             let lacking = space.lacking(Level::Writes, taken);
-            let wished = space.lacking(Level::CachedImages, taken);
-            if wished == 0 || (only_needed && lacking == 0) {
+            let lacking_for_target = space.lacking(Level::CachedImages, taken);
+            if lacking_for_target == 0 || (only_needed && lacking == 0) {
                 break;
             }
             let needed_mib = needed.div_ceil(MIB);
             let free_mib = space.free / MIB;
-            let no_room =
+            let no_space =
                 ImageError::NoRoom { name: name.to_string(), needed_mib, free_mib, path: path.clone() };
             if urgency == Urgency::Prefetch {
-                return Err(no_room);
+                return Err(no_space);
             }
             // Root images go first, because they can be rebuilt without a download.
             if let Some(cache) = self.root_images.get().cloned() {
@@ -164,26 +167,26 @@ impl Inner {
             let unused = if let Some(unused) = &mut unused {
                 unused
             } else {
-                let mut found = self.unused(name, wished).await?;
+                let mut found = self.removable_images(name, lacking_for_target).await?;
                 // If the target is out of reach, remove only what the pull needs.
                 if found.is_empty() && lacking > 0 {
                     only_needed = true;
-                    found = self.unused(name, lacking).await?;
+                    found = self.removable_images(name, lacking).await?;
                 }
                 unused.insert(found)
             };
-            let Some(goes) = unused.pop() else {
+            let Some(image) = unused.pop() else {
                 if lacking == 0 {
                     break;
                 }
-                return Err(no_room);
+                return Err(no_space);
             };
-            match self.store.forget(&goes).await {
+            match self.store.remove_name(&image).await {
                 Ok(_) => {
-                    tracing::info!(image = goes, wanted = %name, "removed an unused image to free disk space")
+                    tracing::info!(image, wanted = %name, "removed an unused image to free disk space")
                 }
                 Err(fault) => {
-                    tracing::warn!(image = goes, %fault, "cannot remove an unused image")
+                    tracing::warn!(image, %fault, "cannot remove an unused image")
                 }
             }
         }
@@ -192,22 +195,22 @@ impl Inner {
     }
 
     /// The removable images, least recently used last. Empty if removing all of them would free less than `lacking`.
-    async fn unused(&self, wanted: &ImageName, lacking: u64) -> Result<Vec<String>, ImageError> {
+    async fn removable_images(&self, wanted: &ImageName, lacking: u64) -> Result<Vec<String>, ImageError> {
         let mut spared: HashSet<_> = self.store.in_use().await?.into_iter().collect();
         spared.insert(wanted.to_string());
         let records = self.store.records(None).await?;
         let all: Vec<_> = records.iter().map(|record| record.name.clone()).collect();
         let names = by_last_use(records, &spared, &self.disk_space.used());
         // Layers that are shared with remaining images free nothing.
-        let stay = all.iter().filter(|name| !names.contains(name)).map(|name| (name, false));
+        let remaining = all.iter().filter(|name| !names.contains(name)).map(|name| (name, false));
         let mut layers = HashMap::new();
-        for (name, goes) in stay.chain(names.iter().map(|name| (name, true))) {
+        for (name, is_removable) in remaining.chain(names.iter().map(|name| (name, true))) {
             let Ok(name) = ImageName::parse(name) else { continue };
             let Some(image) = self.resolve(&name).await.ok().flatten() else { continue };
             for layer in
                 image.layers.iter().filter(|layer| !layers.contains_key(&layer.chain_id)).collect::<Vec<_>>()
             {
-                let bytes = if goes {
+                let bytes = if is_removable {
                     self.store.usage(&layer.chain_id).await? + layer.blob.size.unsigned_abs()
                 } else {
                     0
@@ -232,7 +235,7 @@ fn by_last_use(
         let pinned = format!("@{}", digest(record));
         spared.iter().any(|name| *name == record.name || name.ends_with(&pinned))
     };
-    records.retain(|record| record.labels.contains_key(PULLED[0]) && !is_spared(record));
+    records.retain(|record| is_evictable(&record.labels) && !is_spared(record));
     let last_use = |record: &Record| {
         used.get(&digest(record))
             .map_or_else(|| super::store::updated(record), |used| used.as_nanosecond() as i64)
@@ -245,9 +248,9 @@ impl Store {
     /// The snapshotter's disk. `None` if the agent cannot see it.
     async fn disk(&self) -> Result<Option<Disk>, ImageError> {
         let Some(path) = self.directory().await? else { return Ok(None) };
-        let looked = path.clone();
+        let measured = path.clone();
         // If containerd runs in a container, its directories may not exist here.
-        let Ok(Ok(space)) = try_blocking(move || Space::of(&looked)).await else {
+        let Ok(Ok(space)) = try_blocking(move || Space::of(&measured)).await else {
             return Ok(None);
         };
         Ok(Some(Disk { path, space }))
@@ -264,7 +267,7 @@ mod tests {
     fn record(name: &str, second: i64, is_pulled: bool) -> Record {
         Record {
             name: name.to_owned(),
-            labels: is_pulled.then(|| PULLED.map(str::to_owned).into()).into_iter().collect(),
+            labels: if is_pulled { crate::store::evictable_labels() } else { HashMap::new() },
             target: Some(Descriptor { digest: format!("digest of {name}"), ..Descriptor::default() }),
             updated_at: Some(prost_types::Timestamp { seconds: second, nanos: 0 }),
             ..Record::default()

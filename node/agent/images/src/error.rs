@@ -112,6 +112,18 @@ impl ImageError {
     }
 }
 
+/// Why an index, a manifest or a configuration is invalid, or does not suit this host.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub struct FormatError(pub(crate) String);
+
+impl FormatError {
+    /// The error of the image that has this document.
+    pub(crate) fn in_image(self, name: &impl ToString) -> ImageError {
+        ImageError::Unusable { name: name.to_string(), why: self.0 }
+    }
+}
+
 /// A failed call to containerd.
 #[derive(Debug, thiserror::Error)]
 #[error("containerd cannot {action}: {message}")]

@@ -17,17 +17,17 @@ use super::store::{Store, local};
 use super::{ContainerdFault, ImageError, ImageName, Images};
 
 /// The most bytes of all names together. A heartbeat must fit in a 1 MiB message, which holds a few thousand images.
-const MAX_NAMES: usize = 512 * 1024;
+const MAX_NAME_BYTES: usize = 512 * 1024;
 /// Image events within this time count as one change.
-const SETTLING: Duration = Duration::from_millis(100);
+const DEBOUNCE_DELAY: Duration = Duration::from_millis(100);
 /// Much longer than it takes to subscribe. A second listing finds the changes made until then.
-const SUBSCRIBING: Duration = Duration::from_secs(1);
-/// The polling interval, in case an event is missed.
-const LOOK_INTERVAL: Duration = Duration::from_secs(60);
+const SECOND_LISTING_DELAY: Duration = Duration::from_secs(1);
+/// How often containerd's images are listed, in case an event is missed.
+const RELIST_INTERVAL: Duration = Duration::from_secs(60);
 /// How often the agent's own store is checked for changes.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// The delay before a retry when containerd is unreachable.
-const PAUSE: Duration = Duration::from_secs(2);
+const RETRY_DELAY: Duration = Duration::from_secs(2);
 
 /// An agent's images, as its heartbeats report them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -39,7 +39,7 @@ pub struct ImageList {
 }
 
 impl ImageList {
-    fn of(records: &[Record]) -> Self {
+    fn from_records(records: &[Record]) -> Self {
         let mut names = BTreeSet::new();
         for record in records {
             // Sandboxes never ask for other kinds of name, such as a bare digest.
@@ -53,10 +53,10 @@ impl ImageList {
             }
             names.insert(name.to_string());
         }
-        let mut left = MAX_NAMES;
+        let mut bytes_left = MAX_NAME_BYTES;
         let fits = |name: &String| {
-            left = left.saturating_sub(name.len());
-            left > 0
+            bytes_left = bytes_left.saturating_sub(name.len());
+            bytes_left > 0
         };
         let names: Vec<_> = names.into_iter().take_while(fits).collect();
         Self { digest: digest(names.join("\n").as_bytes()), names }
@@ -78,12 +78,12 @@ impl Images {
                 tracing::warn!(%fault, "cannot list this agent's images; retrying");
             }
             failing = true;
-            token.run_until_cancelled(tokio::time::sleep(PAUSE)).await;
+            token.run_until_cancelled(tokio::time::sleep(RETRY_DELAY)).await;
         }
     }
 
     async fn publish(&self) -> Result<(), ImageError> {
-        let list = ImageList::of(&self.0.store.records(None).await?);
+        let list = ImageList::from_records(&self.0.store.records(None).await?);
         self.0.list.send_if_modified(|reported| {
             let changed = **reported != list;
             *reported = Arc::new(list);
@@ -99,7 +99,7 @@ impl Images {
             let changed = Some(store.run(local::Store::names_changed).await?);
             if listed != changed {
                 // A later change then has another timestamp.
-                tokio::time::sleep(SETTLING).await;
+                tokio::time::sleep(DEBOUNCE_DELAY).await;
                 self.publish().await?;
                 listed = changed;
                 *failing = false;
@@ -119,17 +119,17 @@ impl Images {
         // of the stream.
         let subscription = async move { client.subscribe(request).await.map(Response::into_inner) };
         let mut events = pin!(stream::once(subscription).try_flatten());
-        let mut interval = SUBSCRIBING;
+        let mut interval = SECOND_LISTING_DELAY;
         loop {
             self.publish().await?;
             *failing = false;
             match tokio::time::timeout(interval, events.next()).await {
                 Err(_) => {}
-                Ok(Some(Ok(_))) => tokio::time::sleep(SETTLING).await,
+                Ok(Some(Ok(_))) => tokio::time::sleep(DEBOUNCE_DELAY).await,
                 Ok(Some(Err(status))) => return Err(ContainerdFault::of("stream events")(status).into()),
                 Ok(None) => return Ok(()),
             }
-            interval = LOOK_INTERVAL;
+            interval = RELIST_INTERVAL;
         }
     }
 }
@@ -147,17 +147,21 @@ mod tests {
 
     #[test]
     fn an_image_is_reported_by_tag_and_by_digest() {
-        let list = ImageList::of(&[record("docker.io/library/b:1"), record("sha256:abcd"), record("a/b@x")]);
+        let list = ImageList::from_records(&[
+            record("docker.io/library/b:1"),
+            record("sha256:abcd"),
+            record("a/b@x"),
+        ]);
         let digest = format!("docker.io/library/b@sha256:{}", "ab".repeat(32));
         assert_eq!(list.names, ["docker.io/library/b:1".to_owned(), digest]);
-        assert_ne!(list.digest, ImageList::of(&[]).digest);
-        assert_ne!(ImageList::of(&[]).digest, "");
+        assert_ne!(list.digest, ImageList::from_records(&[]).digest);
+        assert_ne!(ImageList::from_records(&[]).digest, "");
     }
 
     #[test]
     fn a_list_fits_into_a_heartbeat() {
         let many: Vec<_> = (0..10_000).map(|number| record(&format!("example.com/a{number}:1"))).collect();
-        let bytes: usize = ImageList::of(&many).names.iter().map(String::len).sum();
-        assert!((MAX_NAMES / 2..MAX_NAMES).contains(&bytes), "{bytes}");
+        let bytes: usize = ImageList::from_records(&many).names.iter().map(String::len).sum();
+        assert!((MAX_NAME_BYTES / 2..MAX_NAME_BYTES).contains(&bytes), "{bytes}");
     }
 }

@@ -51,8 +51,7 @@ use std::time::Duration;
 pub use archive::{SavedBlob, SavedImages};
 pub use builds::{Base, BuildStore};
 use containerd_api::Client;
-use containerd_api::types::Descriptor;
-pub use error::{ContainerdFault, ImageError};
+pub use error::{ContainerdFault, FormatError, ImageError};
 pub use heartbeat_list::ImageList;
 use jiff::SignedDuration;
 pub use manifest::{digest, digest_of};
@@ -73,12 +72,12 @@ pub use store::local::{Layers, unpack_into, unpack_nested};
 use tokio::sync::watch;
 use tracing::Instrument;
 
-use self::disk_space::{DiskSpace, Reservation, Urgency};
-use self::pull::{Pull, Request, SingleFlight, Source};
+use self::disk_space::{DiskSpace, Urgency};
+use self::pull::{Downloaded, Pull, Request, SingleFlight, Source};
 use self::registry::Registry;
 use self::resolve::Resolved;
 pub use self::slots::Slots;
-use self::store::{PULLED, Store, UnpackError, containerd, local};
+use self::store::{Leased, Store, UnpackError, containerd, evictable_labels, local};
 use crate::cluster_client::ClusterClient;
 
 /// The namespace of containerd in which all of Sandkeeper's images and containers are.
@@ -93,9 +92,10 @@ pub const DEFAULT_SNAPSHOTTER: &str = "overlayfs";
 pub const DEFAULT_PULL_DEADLINE: Duration = Duration::from_secs(15 * 60);
 
 /// The most concurrent downloads of one namespace from one registry. All namespaces together get twice as many.
-const DOWNLOADS: usize = 8;
-/// The same for unpacks. They compete with sandboxes for disk and CPU.
-const UNPACKING: usize = 2;
+const DOWNLOADS_PER_NAMESPACE: usize = 8;
+/// The most concurrent unpacks of one namespace. All namespaces together get twice as many. Unpacks compete with
+/// sandboxes for disk and CPU.
+const UNPACKS_PER_NAMESPACE: usize = 2;
 /// Stands for the namespace of work that no sandbox has asked for.
 const NO_NAMESPACE: &str = "";
 /// How long the data of an interrupted pull is kept for the next attempt.
@@ -165,7 +165,7 @@ struct Inner {
     /// The names of the images that commits have replaced.
     superseded: tokio::sync::Mutex<HashSet<String>>,
     /// Resolved images by scope and digest. A digest's content never changes, so entries stay valid.
-    known: Mutex<HashMap<String, Arc<Resolved>>>,
+    resolved: Mutex<HashMap<String, Arc<Resolved>>>,
     list: watch::Sender<Arc<ImageList>>,
     /// Set if the agent runs virtual machines.
     root_images: OnceLock<root::cache::Cache>,
@@ -232,13 +232,13 @@ impl Images {
             store,
             config,
             single_flight: SingleFlight::default(),
-            downloads: Slots::new(2 * DOWNLOADS, DOWNLOADS),
+            downloads: Slots::new(2 * DOWNLOADS_PER_NAMESPACE, DOWNLOADS_PER_NAMESPACE),
             disk_space: DiskSpace::default(),
             reserve,
-            unpacking: Slots::new(2 * UNPACKING, UNPACKING),
+            unpacking: Slots::new(2 * UNPACKS_PER_NAMESPACE, UNPACKS_PER_NAMESPACE),
             layer_locks: Slots::new(1, 1),
             superseded: tokio::sync::Mutex::default(),
-            known: Mutex::default(),
+            resolved: Mutex::default(),
             list: watch::Sender::default(),
             root_images: OnceLock::new(),
             build_cache: OnceLock::new(),
@@ -285,7 +285,7 @@ impl Images {
         name: &ImageName,
         urgency: Urgency,
     ) -> Result<Arc<Image>, Arc<ImageError>> {
-        if let Some(image) = self.0.ready(name).await? {
+        if let Some(image) = self.0.find_unpacked(name).await? {
             return Ok(image);
         }
         let inner = Arc::clone(&self.0);
@@ -330,7 +330,7 @@ impl Images {
 
 impl Inner {
     /// The image, if it is present and unpacked.
-    async fn ready(&self, name: &ImageName) -> Result<Option<Arc<Image>>, ImageError> {
+    async fn find_unpacked(&self, name: &ImageName) -> Result<Option<Arc<Image>>, ImageError> {
         let Some(resolved) = self.resolve(name).await? else { return Ok(None) };
         let chain_id = resolved.chain_id();
         let ready = chain_id.is_empty() || self.store.is_unpacked(chain_id).await?;
@@ -342,12 +342,12 @@ impl Inner {
         let work = async {
             match self.resolve(name).await? {
                 Some(resolved) if self.store.has_all(&resolved).await? => {
-                    let (store, lease) = self.store.of(name).leased(KEPT_FOR).await?;
+                    let Leased { store, lease } = self.store.for_image(name).leased(KEPT_FOR).await?;
                     self.unpack(&store, namespace, name, &resolved, progress).await?;
                     lease.end().await;
                     Ok(resolved.image(name))
                 }
-                _ => self.pull(request, HashMap::from([PULLED.map(str::to_owned).into()])).await,
+                _ => self.pull(request, evictable_labels()).await,
             }
         };
         let limited = async {
@@ -372,14 +372,15 @@ impl Inner {
     ) -> Result<Arc<Image>, ImageError> {
         let Request { namespace, name, progress, .. } = request;
         // If this is interrupted, the lease keeps the downloaded data for the next attempt.
-        let (store, lease) = self.store.of(name).leased(lease_time(self.config.pull_deadline)).await?;
+        let Leased { store, lease } =
+            self.store.for_image(name).leased(lease_time(self.config.pull_deadline)).await?;
         let pulled = self.download(&store, request).await;
         if let Err(error @ ImageError::NoRoom { .. }) = pulled {
             // Nothing was downloaded, and the lease would block the eviction of other images.
             lease.end().await;
             return Err(error);
         }
-        let (target, _reservation) = pulled?;
+        let Downloaded { target, reservation: _reservation } = pulled?;
         let resolved = self.read(name, &target.digest).await?.ok_or_else(|| ImageError::Interrupted {
             name: name.to_string(),
             why: "the downloaded content was removed from the store before it was unpacked".to_owned(),
@@ -391,17 +392,13 @@ impl Inner {
             return unpacked.map(|()| resolved.image(name));
         }
         unpacked?;
-        store.name(&name.to_string(), &target, labels).await?;
+        store.set_name(&name.to_string(), &target, labels).await?;
         lease.end().await;
         Ok(resolved.image(name))
     }
 
     /// Downloads the image from the cluster, or from the first mirror that can provide it, or else from its registry.
-    async fn download(
-        &self,
-        store: &Store,
-        request: Request<'_>,
-    ) -> Result<(Descriptor, Reservation), ImageError> {
+    async fn download(&self, store: &Store, request: Request<'_>) -> Result<Downloaded, ImageError> {
         let Request { namespace, name, progress, urgency, registry } = request;
         let mirrors = Registry::mirrors(name, &self.config.registries);
         let origin = Registry::origin(name, &self.config.registries);
@@ -410,6 +407,7 @@ impl Inner {
             pull.run().instrument(tracing::warn_span!("pull", image = %name)).await
         };
         if let Some(owner) = name.owner() {
+            // A namespace's image never comes from a mirror, or with the agent's login.
             let cluster = self.cluster.get().map(|cluster| Source::Cluster(cluster, owner));
             let source = registry.map(Source::Registry).or(cluster).ok_or_else(|| ImageError::Refused {
                 name: name.to_string(),
@@ -417,6 +415,7 @@ impl Inner {
             })?;
             return from(source).await;
         }
+        // Only a failure of the source leads to the next one. A full disk, for example, would fail them all.
         let mut failures = Vec::new();
         for mirror in &mirrors {
             let host = mirror.host();

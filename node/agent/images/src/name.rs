@@ -11,7 +11,7 @@ use super::ImageError;
 use super::scope::Scope;
 
 /// The host in the store's names of cluster images, `cluster.invalid/NAMESPACE@DIGEST`. It never resolves (RFC 2606).
-const CLUSTER: &str = "cluster.invalid";
+const CLUSTER_HOST: &str = "cluster.invalid";
 
 const MAX_REPOSITORY_BYTES: usize = 255;
 const MAX_TAG_CHARS: usize = 128;
@@ -66,14 +66,14 @@ impl ImageName {
 
     /// The store's name for an image of a namespace. Heartbeats report it, and users never give it.
     pub fn in_cluster(namespace: &str, digest: &str) -> Result<Self, ImageError> {
-        Self::parse(&format!("{CLUSTER}/{namespace}@{digest}"))
+        Self::parse(&format!("{CLUSTER_HOST}/{namespace}@{digest}"))
     }
 
     /// Rejects a user's name that could be taken for one of [`Self::in_cluster`].
     pub fn check_unreserved(text: &str) -> Result<(), ImageError> {
         let host = text.trim().split_once('/').and_then(|(host, _)| host.split(':').next());
-        if host.is_some_and(|host| host.trim_end_matches('.').eq_ignore_ascii_case(CLUSTER)) {
-            let why = format!("the host {CLUSTER} is reserved; use a name from `sandkeeper image list`");
+        if host.is_some_and(|host| host.trim_end_matches('.').eq_ignore_ascii_case(CLUSTER_HOST)) {
+            let why = format!("the host {CLUSTER_HOST} is reserved; use a name from `sandkeeper image list`");
             return Err(ImageError::Refused { name: text.to_owned(), why });
         }
         Ok(())
@@ -81,11 +81,11 @@ impl ImageName {
 
     /// The namespace that owns the image. `None`: it is public.
     pub fn owner(&self) -> Option<&str> {
-        (self.registry() == CLUSTER).then(|| self.0.repository())
+        (self.registry() == CLUSTER_HOST).then(|| self.0.repository())
     }
 
     pub(super) fn scope(&self) -> Scope {
-        self.owner().map(Scope::of).unwrap_or_default()
+        self.owner().map(Scope::for_namespace).unwrap_or_default()
     }
 
     /// The reference for registry requests.
@@ -98,7 +98,7 @@ impl ImageName {
         self.0.digest()
     }
 
-    /// The same repository, pinned to a digest. This name does not depend on any tag.
+    /// The name of the image with `digest` in this repository. It does not depend on any tag.
     pub fn pinned(&self, digest: &str) -> Self {
         Self(self.0.clone_with_digest(digest.to_owned()))
     }

@@ -4,9 +4,10 @@ use std::sync::Arc;
 
 use containerd_api::types::Descriptor;
 use oci_spec::image::{Digest, ImageConfiguration, ImageManifest};
-use sandkeeper_agent_base::spec::DOCKER_FIELDS_LABEL;
+use sandkeeper_vocabulary::labels;
 use serde_json::{Value, json};
 
+use super::error::FormatError;
 use super::manifest::platform::{Machine, Search};
 use super::manifest::{self, Document};
 use super::scope::Scope;
@@ -14,9 +15,9 @@ use super::store::{Layer, Store};
 use super::{Image, ImageError, ImageName, Inner};
 
 /// The most cached images. Reading one again takes a millisecond.
-const REMEMBERED: usize = 256;
+const MAX_CACHED: usize = 256;
 /// The largest configuration that is used, in bytes. Typical ones have about 10 KiB.
-const MAX_CONFIGURATION: u64 = 1 << 20;
+const MAX_CONFIGURATION_BYTES: u64 = 1 << 20;
 /// The most layers of an image. overlayfs mounts no more.
 const MAX_LAYERS: usize = 500;
 
@@ -59,19 +60,15 @@ impl Resolved {
 impl Inner {
     /// Looks up a name in the store. `None`: some of its documents are missing.
     pub(super) async fn resolve(&self, name: &ImageName) -> Result<Option<Arc<Resolved>>, ImageError> {
-        let target = match self.store.target(&name.to_string()).await? {
-            Some(target) => Some(target.digest),
-            // The same image may be there under its tag.
-            None => match name.digest() {
-                Some(digest) if name.owner().is_none() && self.store.is_named(digest).await? => {
-                    Some(digest.to_owned())
-                }
-                _ => None,
-            },
-        };
-        match target {
-            Some(digest) => self.read(name, &digest).await,
-            None => Ok(None),
+        if let Some(target) = self.store.target(&name.to_string()).await? {
+            return self.read(name, &target.digest).await;
+        }
+        // The same image may be there under its tag.
+        match name.digest() {
+            Some(digest) if name.owner().is_none() && self.store.is_named(digest).await? => {
+                self.read(name, digest).await
+            }
+            _ => Ok(None),
         }
     }
 
@@ -81,17 +78,17 @@ impl Inner {
         name: &ImageName,
         digest: &str,
     ) -> Result<Option<Arc<Resolved>>, ImageError> {
-        let (known, key) = (|| self.known.lock(), name.scope().key(digest));
-        if let Some(resolved) = known().get(&key).cloned() {
+        let key = name.scope().key(digest);
+        if let Some(resolved) = self.resolved.lock().get(&key).cloned() {
             return Ok(Some(resolved));
         }
         let Some(resolved) = Box::pin(self.read_documents(name, digest)).await? else { return Ok(None) };
         let resolved = Arc::new(resolved);
-        let mut known = known();
-        if known.len() == REMEMBERED {
-            known.clear();
+        let mut cache = self.resolved.lock();
+        if cache.len() == MAX_CACHED {
+            cache.clear();
         }
-        known.insert(key, Arc::clone(&resolved));
+        cache.insert(key, Arc::clone(&resolved));
         Ok(Some(resolved))
     }
 
@@ -101,12 +98,12 @@ impl Inner {
         name: &ImageName,
         digest: &str,
     ) -> Result<Option<ImageManifest>, ImageError> {
-        let unusable = |why: String| ImageError::Unusable { name: name.to_string(), why };
+        let unusable = |error: FormatError| error.in_image(name);
         let mut search = Search::new(Machine::this());
         let mut digest = digest.to_owned();
         let mut incomplete = false;
         loop {
-            if let Some(bytes) = self.store.of(name).document(&digest).await? {
+            if let Some(bytes) = self.store.for_image(name).document(&digest).await? {
                 let found = Document::parse(&bytes).and_then(|document| search.visit(document));
                 if let Some(manifest) = found.map_err(unusable)? {
                     return Ok(Some(manifest));
@@ -117,16 +114,18 @@ impl Inner {
             digest = match search.next() {
                 Ok(next) => next,
                 Err(_) if incomplete => return Ok(None),
-                Err(why) => return Err(unusable(why)),
+                Err(error) => return Err(unusable(error)),
             };
         }
     }
 
     async fn read_documents(&self, name: &ImageName, digest: &str) -> Result<Option<Resolved>, ImageError> {
-        let unusable = |why: String| ImageError::Unusable { name: name.to_string(), why };
+        let unusable = |error: FormatError| error.in_image(name);
         let Some(manifest) = self.read_manifest(name, digest).await? else { return Ok(None) };
         let config_digest = manifest.config().digest().to_string();
-        let Some(config) = self.store.of(name).document(&config_digest).await? else { return Ok(None) };
+        let Some(config) = self.store.for_image(name).document(&config_digest).await? else {
+            return Ok(None);
+        };
         let config = parse_configuration(&config, manifest.layers().len()).map_err(unusable)?;
         let diff_ids = config.rootfs().diff_ids();
         let scope = name.scope();
@@ -147,42 +146,44 @@ impl Inner {
 }
 
 /// Parses the configuration of an image whose manifest has `listed` layers. The error says why no agent can run it.
-pub fn parse_configuration(bytes: &[u8], listed: usize) -> Result<ImageConfiguration, String> {
+pub fn parse_configuration(bytes: &[u8], listed: usize) -> Result<ImageConfiguration, FormatError> {
     check_configuration(bytes.len() as u64)?;
     let mut config: ImageConfiguration = serde_json::from_slice(bytes)
-        .map_err(|error| format!("cannot parse the image configuration: {error}"))?;
+        .map_err(|error| FormatError(format!("cannot parse the image configuration: {error}")))?;
     let diff_ids = config.rootfs().diff_ids();
     if diff_ids.len() != listed {
-        return Err(format!(
+        return Err(FormatError(format!(
             "the manifest lists {listed} layers, but the configuration lists {}",
             diff_ids.len()
-        ));
+        )));
     }
     if listed > MAX_LAYERS {
-        return Err(format!("the image has {listed} layers (limit {MAX_LAYERS})"));
+        return Err(FormatError(format!("the image has {listed} layers (limit {MAX_LAYERS})")));
     }
     // The first one becomes the key of a layer.
     if diff_ids.iter().any(|id| id.parse::<Digest>().is_err()) {
-        return Err("the configuration lists a layer with an invalid digest".to_owned());
+        return Err(FormatError("the configuration lists a layer with an invalid digest".to_owned()));
     }
     keep_docker_fields(&mut config, bytes);
     Ok(config)
 }
 
-/// See [`DOCKER_FIELDS_LABEL`].
+/// See [`labels::DOCKER_FIELDS`].
 fn keep_docker_fields(image: &mut ImageConfiguration, bytes: &[u8]) {
     let Some(mut config) = image.config().clone() else { return };
     let document: Value = serde_json::from_slice(bytes).unwrap_or_default();
     let fields =
         json!({ "Healthcheck": document["config"]["Healthcheck"], "Shell": document["config"]["Shell"] });
-    config.labels_mut().get_or_insert_default().insert(DOCKER_FIELDS_LABEL.to_owned(), fields.to_string());
+    config.labels_mut().get_or_insert_default().insert(labels::DOCKER_FIELDS.to_owned(), fields.to_string());
     image.set_config(Some(config));
 }
 
 /// Checks the size of a configuration, whose content goes into the container's record.
-pub(super) fn check_configuration(bytes: u64) -> Result<(), String> {
-    if bytes > MAX_CONFIGURATION {
-        return Err(format!("the image configuration has {bytes} bytes (limit {MAX_CONFIGURATION})"));
+pub(super) fn check_configuration(bytes: u64) -> Result<(), FormatError> {
+    if bytes > MAX_CONFIGURATION_BYTES {
+        return Err(FormatError(format!(
+            "the image configuration has {bytes} bytes (limit {MAX_CONFIGURATION_BYTES})"
+        )));
     }
     Ok(())
 }

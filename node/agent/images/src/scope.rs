@@ -6,11 +6,9 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use super::manifest::digest;
+use sandkeeper_vocabulary::labels::SCOPE_PREFIX;
 
-/// Starts the labels that list the scopes of a blob in containerd, which stores each blob once. A blob without any is
-/// public.
-const LABEL: &str = "sandkeeper/scope.";
+use super::manifest::digest;
 
 /// Whose content a store reads and writes. The default is the public scope.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
@@ -18,7 +16,7 @@ pub(super) struct Scope(Option<Arc<str>>);
 
 impl Scope {
     /// A namespace is represented by 128 bits of its hash, which suit file names and labels.
-    pub(super) fn of(namespace: &str) -> Self {
+    pub(super) fn for_namespace(namespace: &str) -> Self {
         Self(Some(digest(namespace.as_bytes())["sha256:".len()..][..32].into()))
     }
 
@@ -38,12 +36,13 @@ impl Scope {
 
     /// The label that adds a blob in containerd to this scope.
     pub(super) fn label(&self) -> (String, String) {
-        (format!("{LABEL}{}", self.0.as_deref().unwrap_or("public")), "true".to_owned())
+        (format!("{SCOPE_PREFIX}{}", self.0.as_deref().unwrap_or("public")), "true".to_owned())
     }
 
-    /// Whether it may use a blob in containerd that has these labels.
+    /// Whether it may use a blob in containerd that has these labels. A blob without any scope's label is public.
     pub(super) fn may_use(&self, labels: &HashMap<String, String>) -> bool {
-        labels.contains_key(&self.label().0) || !labels.keys().any(|key| key.starts_with(LABEL))
+        let (own_label, _) = self.label();
+        labels.contains_key(&own_label) || !labels.keys().any(|key| key.starts_with(SCOPE_PREFIX))
     }
 }
 
@@ -55,15 +54,15 @@ mod tests {
     fn a_private_key_is_not_a_valid_digest() {
         let digest = digest(b"layer");
         assert_eq!(Scope::default().key(&digest), digest);
-        assert_ne!(Scope::of("a").key(&digest), Scope::of("b").key(&digest));
+        assert_ne!(Scope::for_namespace("a").key(&digest), Scope::for_namespace("b").key(&digest));
         for digest in [digest.as_str(), "sha1:abcd"] {
-            assert!(Scope::of("a").key(digest).parse::<oci_spec::image::Digest>().is_err());
+            assert!(Scope::for_namespace("a").key(digest).parse::<oci_spec::image::Digest>().is_err());
         }
     }
 
     #[test]
     fn a_labelled_blob_is_only_for_its_scopes() {
-        let scopes = [Scope::default(), Scope::of("a"), Scope::of("b")];
+        let scopes = [Scope::default(), Scope::for_namespace("a"), Scope::for_namespace("b")];
         let users = |labels: HashMap<_, _>| scopes.each_ref().map(|scope| scope.may_use(&labels));
         assert_eq!(users(HashMap::new()), [true; 3]);
         assert_eq!(users([scopes[1].label()].into()), [false, true, false]);

@@ -9,7 +9,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 /// A resource, and the namespace if the semaphore is that of a share.
 type Key = (String, Option<String>);
 
-/// The same number of slots for each resource, such as a registry, so that a slow one does not delay the others.
+/// Each resource, such as a registry, has its own slots, so that a slow one does not delay the others.
 #[derive(Debug)]
 pub struct Slots {
     total: usize,

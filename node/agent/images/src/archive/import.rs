@@ -13,10 +13,10 @@ use sandkeeper_async::try_blocking;
 use serde::Deserialize;
 use tokio::runtime::Handle;
 
-use crate::archive::{self, Blob, Contents, bad};
+use crate::archive::{self, Blob, Contents, archive_error};
 use crate::manifest::platform::Machine;
 use crate::manifest::{Document, digest};
-use crate::store::Store;
+use crate::store::{Leased, Store};
 use crate::{Image, ImageError, ImageName, Images, Progress, lease_time};
 
 /// An image's full name, as written by containerd, nerdctl and newer Docker versions.
@@ -35,7 +35,7 @@ struct Saved {
 }
 
 /// An image in the archive, and its names there.
-pub(crate) struct Found<T = Target> {
+pub(crate) struct ArchivedImage<T = Target> {
     pub(crate) target: T,
     pub(crate) names: Vec<String>,
 }
@@ -44,7 +44,7 @@ pub(crate) struct Found<T = Target> {
 pub(crate) enum Listing {
     Layout(Box<ImageIndex>),
     /// The images of `docker save`, each with an equivalent OCI manifest.
-    Docker(Vec<Found<ImageManifest>>),
+    Docker(Vec<ArchivedImage<ImageManifest>>),
 }
 
 impl Images {
@@ -60,7 +60,7 @@ impl Images {
         progress: &Progress,
     ) -> Result<Vec<Arc<Image>>, ImageError> {
         let name = name.map(ImageName::parse).transpose()?;
-        let (store, lease) = self.0.store.leased(lease_time(None)).await?;
+        let Leased { store, lease } = self.0.store.leased(lease_time(None)).await?;
         let imported = self.import_into(&store, path, name, progress).await;
         // Named images stay. Data of a failed import can go, because the archive has it.
         lease.end().await;
@@ -79,34 +79,38 @@ impl Images {
         let reporter = progress.clone();
         let runtime = Handle::current();
         let read = try_blocking(move || {
-            archive::read(&file, &reporter, &mut |member, data| archive::keep(member, data, &into, &runtime))
+            archive::read(&file, &reporter, &mut |member, data| {
+                archive::store_member(member, data, &into, &runtime)
+            })
         });
-        let contents = read.await.map_err(bad)??;
-        let found = match listing(path, &contents)? {
-            Listing::Layout(index) => of_layout(&index),
-            Listing::Docker(images) => keep_manifests(images, store).await?,
+        let contents = read.await.map_err(archive_error)??;
+        let found = match parse_listing(path, &contents)? {
+            Listing::Layout(index) => read_layout(&index),
+            Listing::Docker(images) => store_manifests(images, store).await?,
         };
-        let named = names(found, name)?;
+        let named = assign_names(found, name)?;
         let mut images = Vec::new();
         for (name, target) in &named {
             label_all(store, &target.digest).await?;
             let resolved = self.0.read(name, &target.digest).await?.ok_or_else(|| {
-                bad(format!("the archive is missing content of {name} for this host's platform"))
+                archive_error(format!("the archive is missing content of {name} for this host's platform"))
             })?;
             self.0.unpack(store, crate::NO_NAMESPACE, name, &resolved, progress).await?;
             images.push(resolved.image(name));
         }
+        // The names come last, so that a failed import creates none.
         for (name, target) in &named {
-            store.name(&name.to_string(), target, HashMap::new()).await?;
+            store.set_name(&name.to_string(), target, HashMap::new()).await?;
         }
         Ok(images)
     }
 }
 
 /// Parses the list of images in the archive at `path`.
-pub(crate) fn listing(path: &Path, contents: &Contents) -> Result<Listing, ImageError> {
-    let invalid =
-        |file: &str, error: serde_json::Error| bad(format!("cannot parse {file} in the archive: {error}"));
+pub(crate) fn parse_listing(path: &Path, contents: &Contents) -> Result<Listing, ImageError> {
+    let invalid = |file: &str, error: serde_json::Error| {
+        archive_error(format!("cannot parse {file} in the archive: {error}"))
+    };
     match (&contents.index, &contents.docker) {
         (Some(index), _) => {
             serde_json::from_slice(index).map(Listing::Layout).map_err(|error| invalid("index.json", error))
@@ -115,11 +119,14 @@ pub(crate) fn listing(path: &Path, contents: &Contents) -> Result<Listing, Image
             let saved: Vec<Saved> =
                 serde_json::from_slice(docker).map_err(|error| invalid("manifest.json", error))?;
             let found = |saved: Saved| {
-                Ok(Found { target: manifest(&saved, contents)?, names: saved.repo_tags.unwrap_or_default() })
+                Ok(ArchivedImage {
+                    target: manifest(&saved, contents)?,
+                    names: saved.repo_tags.unwrap_or_default(),
+                })
             };
             saved.into_iter().map(found).collect::<Result<_, _>>().map(Listing::Docker)
         }
-        (None, None) => Err(bad(format!(
+        (None, None) => Err(archive_error(format!(
             "{} is not an image archive: it has neither index.json nor manifest.json",
             path.display()
         ))),
@@ -127,16 +134,16 @@ pub(crate) fn listing(path: &Path, contents: &Contents) -> Result<Listing, Image
 }
 
 /// Gives each image its names.
-pub(crate) fn names<T: Clone>(
-    found: Vec<Found<T>>,
+pub(crate) fn assign_names<T: Clone>(
+    found: Vec<ArchivedImage<T>>,
     name: Option<ImageName>,
 ) -> Result<Vec<(ImageName, T)>, ImageError> {
     if found.is_empty() {
-        return Err(bad("the archive contains no image"));
+        return Err(archive_error("the archive contains no image"));
     }
     if let Some(name) = name {
-        let [Found { target, .. }] = &found[..] else {
-            return Err(bad(format!(
+        let [ArchivedImage { target, .. }] = &found[..] else {
+            return Err(archive_error(format!(
                 "--name requires an archive with one image, but this one has {}",
                 found.len()
             )));
@@ -144,9 +151,9 @@ pub(crate) fn names<T: Clone>(
         return Ok(vec![(name, target.clone())]);
     }
     let mut named = Vec::new();
-    for Found { target, names } in found {
+    for ArchivedImage { target, names } in found {
         if names.is_empty() {
-            return Err(bad("the image in the archive has no name; set one with --name"));
+            return Err(archive_error("the image in the archive has no name; set one with --name"));
         }
         for name in names {
             named.push((ImageName::parse(&name)?, target.clone()));
@@ -156,15 +163,16 @@ pub(crate) fn names<T: Clone>(
 }
 
 /// The images of an `index.json`.
-fn of_layout(index: &ImageIndex) -> Vec<Found> {
+fn read_layout(index: &ImageIndex) -> Vec<ArchivedImage> {
     // A multi-platform image may have one entry per platform, all with the same name. Only the best one is imported.
     let machine = Machine::this();
     let mut best = HashMap::new();
     for entry in index.manifests() {
         if let Some(rank) = entry.platform().as_ref().and_then(|platform| machine.rank(platform)) {
-            let chosen = best.entry(names_of(entry)).or_insert((rank, entry.platform()));
-            if rank < chosen.0 {
-                *chosen = (rank, entry.platform());
+            let (best_rank, best_platform) = best.entry(names_of(entry)).or_insert((rank, entry.platform()));
+            if rank < *best_rank {
+                *best_rank = rank;
+                *best_platform = entry.platform();
             }
         }
     }
@@ -173,7 +181,7 @@ fn of_layout(index: &ImageIndex) -> Vec<Found> {
             || best.get(&names_of(entry)).is_none_or(|(_, best)| *best == entry.platform())
     };
     let wanted = index.manifests().iter().filter(is_wanted);
-    wanted.map(|entry| Found { target: target(entry), names: names_of(entry) }).collect()
+    wanted.map(|entry| ArchivedImage { target: target(entry), names: names_of(entry) }).collect()
 }
 
 fn target(descriptor: &Descriptor) -> Target {
@@ -193,18 +201,23 @@ pub(crate) fn names_of(entry: &Descriptor) -> Vec<String> {
     name.into_iter().cloned().collect()
 }
 
-async fn keep_manifests(images: Vec<Found<ImageManifest>>, store: &Store) -> Result<Vec<Found>, ImageError> {
+async fn store_manifests(
+    images: Vec<ArchivedImage<ImageManifest>>,
+    store: &Store,
+) -> Result<Vec<ArchivedImage>, ImageError> {
     let mut found = Vec::new();
-    for Found { target: manifest, names } in images {
-        let bytes = serde_json::to_vec(&manifest).map_err(bad)?;
-        let target = store.keep(&Document::Manifest(manifest), &digest(&bytes), &bytes).await?;
-        found.push(Found { target, names });
+    for ArchivedImage { target: manifest, names } in images {
+        let bytes = serde_json::to_vec(&manifest).map_err(archive_error)?;
+        let target = store.write_document(&Document::Manifest(manifest), &digest(&bytes), &bytes).await?;
+        found.push(ArchivedImage { target, names });
     }
     Ok(found)
 }
 
 fn manifest(saved: &Saved, contents: &Contents) -> Result<ImageManifest, ImageError> {
-    let blob = |path: &str| contents.blob(path).ok_or_else(|| bad(format!("the archive is missing {path}")));
+    let blob = |path: &str| {
+        contents.blob(path).ok_or_else(|| archive_error(format!("the archive is missing {path}")))
+    };
     let layers: Result<Vec<_>, _> = saved
         .layers
         .iter()
@@ -219,20 +232,25 @@ fn manifest(saved: &Saved, contents: &Contents) -> Result<ImageManifest, ImageEr
         .config(descriptor(blob(&saved.config)?, MediaType::ImageConfig)?)
         .layers(layers?)
         .build()
-        .map_err(bad)
+        .map_err(archive_error)
 }
 
 fn descriptor(blob: &Blob, media_type: MediaType) -> Result<Descriptor, ImageError> {
-    let digest: Digest = blob.digest.parse().map_err(bad)?;
-    DescriptorBuilder::default().media_type(media_type).digest(digest).size(blob.size).build().map_err(bad)
+    let digest: Digest = blob.digest.parse().map_err(archive_error)?;
+    DescriptorBuilder::default()
+        .media_type(media_type)
+        .digest(digest)
+        .size(blob.size)
+        .build()
+        .map_err(archive_error)
 }
 
 /// Labels an index or manifest and every document below it. Some may be missing, because an archive often contains one
 /// platform of many.
 async fn label_all(store: &Store, digest: &str) -> Result<(), ImageError> {
-    let mut left = vec![digest.to_owned()];
+    let mut pending = vec![digest.to_owned()];
     let mut seen = HashSet::new();
-    while let Some(digest) = left.pop() {
+    while let Some(digest) = pending.pop() {
         if !seen.insert(digest.clone()) {
             continue;
         }
@@ -241,7 +259,7 @@ async fn label_all(store: &Store, digest: &str) -> Result<(), ImageError> {
         let Ok(document) = Document::parse(&bytes) else { continue };
         store.label(&digest, document.labels()).await?;
         if let Document::Index(index) = document {
-            left.extend(index.manifests().iter().map(|manifest| manifest.digest().to_string()));
+            pending.extend(index.manifests().iter().map(|manifest| manifest.digest().to_string()));
         }
     }
     Ok(())
@@ -251,14 +269,17 @@ async fn label_all(store: &Store, digest: &str) -> Result<(), ImageError> {
 mod tests {
     use super::*;
 
-    fn found(names: &[&str]) -> Found {
-        Found { target: Target::default(), names: names.iter().map(|name| (*name).to_owned()).collect() }
+    fn found(names: &[&str]) -> ArchivedImage {
+        ArchivedImage {
+            target: Target::default(),
+            names: names.iter().map(|name| (*name).to_owned()).collect(),
+        }
     }
 
     #[test]
     fn images_are_named_by_the_archive_or_the_user() {
-        let called = |found: Vec<Found>, name: Option<&str>| {
-            let named = names(found, name.map(|name| ImageName::parse(name).unwrap()));
+        let called = |found: Vec<ArchivedImage>, name: Option<&str>| {
+            let named = assign_names(found, name.map(|name| ImageName::parse(name).unwrap()));
             named.map(|named| named.iter().map(|(name, _)| name.to_string()).collect::<Vec<_>>())
         };
         let both = called(vec![found(&["a:1", "b"]), found(&["c"])], None).unwrap();
@@ -280,7 +301,7 @@ mod tests {
                 "digest": format!("sha256:{}", "ab".repeat(32)), "size": 1, "annotations": {key: name},
             });
             let index = serde_json::json!({"schemaVersion": 2, "manifests": [manifest]});
-            of_layout(&serde_json::from_value(index).unwrap()).remove(0).names
+            read_layout(&serde_json::from_value(index).unwrap()).remove(0).names
         };
         assert_eq!(index(FULL_NAME, "docker.io/library/a:1"), ["docker.io/library/a:1"]);
         assert_eq!(index(REF_NAME, "ghcr.io/a/b"), ["ghcr.io/a/b"]);

@@ -9,10 +9,11 @@ use std::sync::Arc;
 
 use oci_spec::image::{Descriptor, ImageIndex, ImageIndexBuilder, MediaType, SCHEMA_VERSION};
 
-use super::import::{Found, Listing, listing, names, names_of};
-use crate::archive::{self, Failure, Member, PIECE, bad};
+use super::import::{ArchivedImage, Listing, assign_names, names_of, parse_listing};
+use crate::archive::{self, Member, MemberError, Position, READ_BYTES, archive_error};
+use crate::error::FormatError;
 use crate::error::ImageError;
-use crate::manifest::{Digesting, Document, MAX_DOCUMENT, digest};
+use crate::manifest::{Digesting, Document, MAX_DOCUMENT_BYTES, digest};
 use crate::name::ImageName;
 use crate::progress::Progress;
 use crate::resolve::parse_configuration;
@@ -49,22 +50,25 @@ impl SavedImages {
     pub fn read(path: &Path, name: Option<&str>, progress: &Progress) -> Result<Self, ImageError> {
         let name = name.map(ImageName::parse).transpose()?;
         let spool = Arc::new(tempfile::tempfile().map_err(|error| unwritable(&error))?);
-        let mut all = Blobs { spool, by_digest: HashMap::new() };
-        let contents = archive::read(path, progress, &mut |member, data| all.add(member, data))?;
-        let found = match listing(path, &contents)? {
-            Listing::Layout(index) => all.of_layout(&index)?,
+        let mut archived = Blobs { spool, by_digest: HashMap::new() };
+        let contents = archive::read(path, progress, &mut |member, data| archived.add(member, data))?;
+        let found = match parse_listing(path, &contents)? {
+            Listing::Layout(index) => archived.read_layout(&index)?,
             Listing::Docker(images) => images
                 .into_iter()
-                .map(|Found { target, names }| Ok(Found { target: all.add_document(&target)?, names }))
+                .map(|ArchivedImage { target, names }| {
+                    Ok(ArchivedImage { target: archived.add_document(&target)?, names })
+                })
                 .collect::<Result<_, ImageError>>()?,
         };
-        let names = names(found, name)?;
+        let names = assign_names(found, name)?;
         let mut blobs = BTreeMap::new();
         let mut warnings = Vec::new();
         for (name, digest) in &names {
-            let checks = all.collect(digest, &mut blobs)?;
+            let checks = archived.collect(digest, &mut blobs)?;
+            // One platform that agents accept is enough.
             match checks.into_iter().reduce(Result::or) {
-                None => return Err(bad(format!("the archive is missing content of {name}"))),
+                None => return Err(archive_error(format!("the archive is missing content of {name}"))),
                 Some(Err(why)) => warnings.push(format!("no agent can run {name}: {why}")),
                 Some(Ok(())) => {}
             }
@@ -80,28 +84,34 @@ struct Blobs {
 }
 
 fn unwritable(error: &io::Error) -> ImageError {
-    bad(format!("cannot write a temporary file: {error}; TMPDIR sets the directory"))
+    archive_error(format!("cannot write a temporary file: {error}; TMPDIR sets the directory"))
 }
 
 impl Blobs {
-    fn add(&mut self, member: &Member<'_>, data: &mut dyn Read) -> Result<String, Failure> {
+    fn add(&mut self, member: &Member<'_>, data: &mut dyn Read) -> Result<String, MemberError> {
         let Member { name, size, .. } = *member;
         if member.digest.as_ref().is_some_and(|digest| !digest.starts_with("sha256:")) {
-            return Err(bad(format!("cannot import {name}: a cluster stores only SHA-256 blobs")).into());
+            return Err(
+                archive_error(format!("cannot import {name}: a cluster stores only SHA-256 blobs")).into()
+            );
         }
-        let mut data = BufReader::with_capacity(PIECE, Digesting::like("", data));
-        let blob = if let Some((file, offset)) = member.position.clone() {
-            SavedBlob { file, offset, size: io::copy(&mut data, &mut io::sink()).map_err(Failure::Read)? }
+        let mut data = BufReader::with_capacity(READ_BYTES, Digesting::like("", data));
+        let blob = if let Some(Position { file, offset }) = member.position.clone() {
+            SavedBlob { file, offset, size: io::copy(&mut data, &mut io::sink()).map_err(MemberError::Read)? }
         } else {
             let mut blob = self.append(&[])?;
-            archive::each_piece(&mut data, |piece| self.append(piece).map(|more| blob.size += more.size))?;
+            archive::for_each_chunk(&mut data, |chunk| {
+                blob.size += self.append(chunk)?.size;
+                Ok(())
+            })?;
             blob
         };
         let digest = data.into_inner().finish();
         if blob.size != size || member.digest.as_ref().is_some_and(|expected| *expected != digest) {
-            return Err(
-                bad(format!("the archive is damaged: {name} does not match its digest or size")).into()
-            );
+            return Err(archive_error(format!(
+                "the archive is damaged: {name} does not match its digest or size"
+            ))
+            .into());
         }
         self.by_digest.insert(digest.clone(), blob);
         Ok(digest)
@@ -116,7 +126,7 @@ impl Blobs {
 
     /// Adds a generated document, and returns its digest.
     fn add_document(&mut self, document: &impl serde::Serialize) -> Result<String, ImageError> {
-        let bytes = serde_json::to_vec(document).map_err(bad)?;
+        let bytes = serde_json::to_vec(document).map_err(archive_error)?;
         let digest = digest(&bytes);
         let blob = self.append(&bytes)?;
         self.by_digest.insert(digest.clone(), blob);
@@ -124,7 +134,7 @@ impl Blobs {
     }
 
     /// The images of an `index.json`. Entries of one name for different platforms are joined in an index.
-    fn of_layout(&mut self, index: &ImageIndex) -> Result<Vec<Found<String>>, ImageError> {
+    fn read_layout(&mut self, index: &ImageIndex) -> Result<Vec<ArchivedImage<String>>, ImageError> {
         let mut by_name = BTreeMap::<_, Vec<Descriptor>>::new();
         for entry in index.manifests() {
             // Annotations have no fixed order, so they would give each import another digest.
@@ -136,13 +146,13 @@ impl Blobs {
         for (names, entries) in by_name {
             if entries.iter().all(|entry| entry.platform() == entries[0].platform()) {
                 let targets = entries.iter().map(|entry| entry.digest().to_string());
-                found.extend(targets.map(|target| Found { target, names: names.clone() }));
+                found.extend(targets.map(|target| ArchivedImage { target, names: names.clone() }));
             } else {
                 let index = ImageIndexBuilder::default()
                     .schema_version(SCHEMA_VERSION)
                     .media_type(MediaType::ImageIndex);
-                let target = self.add_document(&index.manifests(entries).build().map_err(bad)?)?;
-                found.push(Found { target, names });
+                let target = self.add_document(&index.manifests(entries).build().map_err(archive_error)?)?;
+                found.push(ArchivedImage { target, names });
             }
         }
         Ok(found)
@@ -154,33 +164,38 @@ impl Blobs {
         &self,
         root: &str,
         used: &mut BTreeMap<String, SavedBlob>,
-    ) -> Result<Vec<Result<(), String>>, ImageError> {
+    ) -> Result<Vec<Result<(), FormatError>>, ImageError> {
         let find = |digest: String| self.by_digest.get(&digest).cloned().map(|blob| (digest, blob));
-        let mut left = vec![root.to_owned()];
+        let mut pending = vec![root.to_owned()];
         let mut seen = HashSet::new();
         let mut checks = Vec::new();
         let read = |blob: &SavedBlob| {
-            let mut bytes = vec![0; MAX_DOCUMENT.min(blob.size as usize)];
-            blob.file.read_exact_at(&mut bytes, blob.offset).map_err(bad)?;
+            let mut bytes = vec![0; MAX_DOCUMENT_BYTES.min(blob.size as usize)];
+            blob.file.read_exact_at(&mut bytes, blob.offset).map_err(archive_error)?;
             Ok::<_, ImageError>(bytes)
         };
-        while let Some(digest) = left.pop() {
-            let Some((digest, blob)) = find(digest).filter(|(digest, _)| seen.insert(digest.clone())) else {
+        while let Some(digest) = pending.pop() {
+            let Some((digest, blob)) = find(digest) else { continue };
+            if !seen.insert(digest.clone()) {
                 continue;
-            };
+            }
             match Document::parse(&read(&blob)?) {
                 Ok(Document::Index(index)) => {
-                    left.extend(index.manifests().iter().map(|child| child.digest().to_string()))
+                    pending.extend(index.manifests().iter().map(|child| child.digest().to_string()))
                 }
                 Ok(Document::Manifest(manifest)) => {
                     let parts = manifest.layers().iter().chain([manifest.config()]);
                     let parts: Option<Vec<_>> = parts.map(|part| find(part.digest().to_string())).collect();
                     let Some(parts) = parts else { continue };
                     let layers = manifest.layers().len();
-                    checks.push(parse_configuration(&read(&parts[layers].1)?, layers).map(drop));
+                    // The configuration follows the layers.
+                    let (_, config) = &parts[layers];
+                    checks.push(parse_configuration(&read(config)?, layers).map(drop));
                     used.extend(parts);
                 }
-                Err(why) if digest == root => return Err(bad(format!("cannot import {root}: {why}"))),
+                Err(why) if digest == root => {
+                    return Err(archive_error(format!("cannot import {root}: {why}")));
+                }
                 Err(_) => continue,
             }
             used.insert(digest, blob);

@@ -3,15 +3,16 @@
 pub(crate) mod platform;
 
 use std::collections::HashMap;
-use std::fmt::Write as _;
 use std::io::{self, Read};
 
 use aws_lc_rs::digest::{Context, SHA256, SHA384, SHA512};
 use oci_spec::image::{Descriptor, ImageConfiguration, ImageIndex, ImageManifest, MediaType};
 use serde::Deserialize;
 
+use crate::error::FormatError;
+
 /// The largest index, manifest or configuration that is read, in bytes. Most registries accept at most 4 MiB.
-pub(super) const MAX_DOCUMENT: usize = 8 * 1024 * 1024;
+pub(super) const MAX_DOCUMENT_BYTES: usize = 8 * 1024 * 1024;
 
 /// Docker's equivalents of the OCI media types.
 const DOCKER_INDEX: &str = "application/vnd.docker.distribution.manifest.list.v2+json";
@@ -53,10 +54,11 @@ impl Document {
     ///
     /// # Errors
     /// If it is neither. The message says what it is.
-    pub(super) fn parse(bytes: &[u8]) -> Result<Self, String> {
-        let shape: Shape =
-            serde_json::from_slice(bytes).map_err(|error| format!("invalid manifest: {error}"))?;
-        let unreadable = |error: serde_json::Error| format!("cannot parse the manifest: {error}");
+    pub(super) fn parse(bytes: &[u8]) -> Result<Self, FormatError> {
+        let shape: Shape = serde_json::from_slice(bytes)
+            .map_err(|error| FormatError(format!("invalid manifest: {error}")))?;
+        let unreadable =
+            |error: serde_json::Error| FormatError(format!("cannot parse the manifest: {error}"));
         match shape {
             Shape { manifests: Some(_), .. } => {
                 serde_json::from_slice(bytes).map(Self::Index).map_err(unreadable)
@@ -64,10 +66,10 @@ impl Document {
             Shape { layers: Some(_), .. } => {
                 serde_json::from_slice(bytes).map(Self::Manifest).map_err(unreadable)
             }
-            Shape { media_type, .. } => Err(format!(
+            Shape { media_type, .. } => Err(FormatError(format!(
                 "not a container image (media type {})",
                 media_type.as_deref().unwrap_or("(none)")
-            )),
+            ))),
         }
     }
 
@@ -180,11 +182,7 @@ impl<R: Read> Read for Digesting<R> {
 }
 
 fn format_digest(algorithm: &str, hash: &[u8]) -> String {
-    hash.iter().fold(format!("{algorithm}:"), |mut text, byte| {
-        // Writing to a string cannot fail.
-        let _ = write!(text, "{byte:02x}");
-        text
-    })
+    format!("{algorithm}:{}", hex::encode(hash))
 }
 
 #[cfg(test)]
@@ -234,8 +232,8 @@ mod tests {
 
     #[test]
     fn a_non_image_document_is_rejected_with_its_kind() {
-        assert!(Document::parse(b"<html>").unwrap_err().starts_with("invalid manifest"));
-        let error = Document::parse(br#"{"mediaType": "application/x-helm"}"#).unwrap_err();
+        assert!(Document::parse(b"<html>").unwrap_err().0.starts_with("invalid manifest"));
+        let error = Document::parse(br#"{"mediaType": "application/x-helm"}"#).unwrap_err().0;
         assert_eq!(error, "not a container image (media type application/x-helm)");
     }
 }

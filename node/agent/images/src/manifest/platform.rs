@@ -4,6 +4,7 @@ use std::collections::HashSet;
 
 use oci_spec::image::{Arch, Descriptor, ImageIndex, ImageManifest, Os, Platform};
 
+use crate::error::FormatError;
 use crate::manifest::{Document, is_index};
 
 /// The most levels of indexes above a manifest.
@@ -70,22 +71,31 @@ pub(crate) struct Search {
     depth: usize,
     indexes: usize,
     /// The platforms that were passed over.
-    others: Vec<String>,
+    other_platforms: Vec<String>,
 }
 
 impl Search {
     /// A search whose first visit is the image's top document.
     pub(crate) fn new(machine: Machine) -> Self {
-        Self { machine, pending: Vec::new(), tried: HashSet::new(), depth: 0, indexes: 0, others: Vec::new() }
+        Self {
+            machine,
+            pending: Vec::new(),
+            tried: HashSet::new(),
+            depth: 0,
+            indexes: 0,
+            other_platforms: Vec::new(),
+        }
     }
 
     /// Returns the document if it is the manifest, and otherwise notes the suitable entries of the index.
-    pub(crate) fn visit(&mut self, document: Document) -> Result<Option<ImageManifest>, String> {
+    pub(crate) fn visit(&mut self, document: Document) -> Result<Option<ImageManifest>, FormatError> {
         match document {
             Document::Manifest(manifest) => Ok(Some(manifest)),
-            Document::Index(_) if self.depth == MAX_DEPTH || self.indexes == MAX_INDEXES => Err(format!(
-                "the image has too many nested indexes (limits: {MAX_DEPTH} levels, {MAX_INDEXES} indexes)"
-            )),
+            Document::Index(_) if self.depth == MAX_DEPTH || self.indexes == MAX_INDEXES => {
+                Err(FormatError(format!(
+                    "the image has too many nested indexes (limits: {MAX_DEPTH} levels, {MAX_INDEXES} indexes)"
+                )))
+            }
             Document::Index(index) => {
                 self.indexes += 1;
                 self.add(&index);
@@ -106,10 +116,10 @@ impl Search {
                 (Some(rank), _) => suitable.push((rank, entry)),
                 // Attestations have the platform unknown/unknown.
                 (None, Some(other))
-                    if !matches!(other.os(), Os::Other(_)) && self.others.len() < MAX_LISTED =>
+                    if !matches!(other.os(), Os::Other(_)) && self.other_platforms.len() < MAX_LISTED =>
                 {
                     let variant = other.variant().as_ref().map(|variant| format!("/{variant}"));
-                    self.others.push(format!(
+                    self.other_platforms.push(format!(
                         "{}/{}{}",
                         other.os(),
                         other.architecture(),
@@ -128,7 +138,7 @@ impl Search {
     ///
     /// # Errors
     /// If none is left. The message lists the platforms that the image has.
-    pub(crate) fn next(&mut self) -> Result<String, String> {
+    pub(crate) fn next(&mut self) -> Result<String, FormatError> {
         while let Some((digest, depth)) = self.pending.pop() {
             if self.tried.insert(digest.clone()) {
                 self.depth = depth;
@@ -136,11 +146,11 @@ impl Search {
             }
         }
         let missing = format!("no manifest for platform linux/{}", self.machine.arch);
-        Err(if self.others.is_empty() {
+        Err(FormatError(if self.other_platforms.is_empty() {
             missing
         } else {
-            format!("{missing} (available: {})", self.others.join(", "))
-        })
+            format!("{missing} (available: {})", self.other_platforms.join(", "))
+        }))
     }
 }
 
@@ -184,7 +194,7 @@ mod tests {
             self.add("index", &json!({"schemaVersion": 2, "manifests": entries}))
         }
 
-        fn search(&self, top: &Value, arch: Arch, level: u8) -> Result<String, String> {
+        fn search(&self, top: &Value, arch: Arch, level: u8) -> Result<String, FormatError> {
             let mut search = Search::new(Machine { arch, level });
             let mut digest = top["digest"].as_str().unwrap().to_owned();
             loop {
@@ -214,7 +224,7 @@ mod tests {
         let index = documents.platforms(&["linux/amd64/v3", "linux/arm64/v9", "unknown/unknown"]);
         assert_eq!(documents.search(&index, Arch::ARM64, 1).unwrap(), "linux/arm64/v9");
         assert_eq!(
-            documents.search(&index, Arch::Amd64, 2).unwrap_err(),
+            documents.search(&index, Arch::Amd64, 2).unwrap_err().0,
             "no manifest for platform linux/amd64 (available: linux/amd64/v3, linux/arm64/v9)"
         );
     }
@@ -237,10 +247,10 @@ mod tests {
             assert_eq!(documents.search(&top, Arch::Amd64, 1).unwrap(), "linux/amd64");
             top = documents.index(&[top]);
         }
-        assert!(documents.search(&top, Arch::Amd64, 1).unwrap_err().contains("too many nested indexes"));
+        assert!(documents.search(&top, Arch::Amd64, 1).unwrap_err().0.contains("too many nested indexes"));
 
         entries.splice(0..0, (0..MAX_INDEXES).map(|n| documents.platforms(&[&format!("linux/other{n}")])));
         let wide = documents.index(&entries);
-        assert!(documents.search(&wide, Arch::Amd64, 1).unwrap_err().contains("too many nested indexes"));
+        assert!(documents.search(&wide, Arch::Amd64, 1).unwrap_err().0.contains("too many nested indexes"));
     }
 }

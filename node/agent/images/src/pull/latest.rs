@@ -3,12 +3,11 @@
 //! The tag is resolved for each caller, and the image is then obtained by its digest. Callers therefore share the
 //! download, and none gets the result of a pull that began before the tag moved.
 
-use std::collections::HashMap;
 use std::sync::Arc;
 
 use crate::pull::final_error;
 use crate::registry::Registry;
-use crate::store::PULLED;
+use crate::store::{evictable_labels, is_evictable};
 use crate::{Image, ImageError, ImageName, Images};
 
 impl Images {
@@ -33,10 +32,9 @@ impl Images {
     ) -> Result<Option<String>, Arc<ImageError>> {
         ImageName::check_unreserved(reference)?;
         let name = ImageName::parse(reference)?;
-        let records = self.0.store.of(&name).records(None).await?;
+        let records = self.0.store.for_image(&name).records(None).await?;
         let text = name.to_string();
-        let is_installed =
-            records.iter().any(|record| record.name == text && !record.labels.contains_key(PULLED[0]));
+        let is_installed = records.iter().any(|record| record.name == text && !is_evictable(&record.labels));
         if is_installed || name.digest().is_some() {
             return self.ensure_for(namespace, reference).await.map(|_| None);
         }
@@ -47,19 +45,18 @@ impl Images {
 
     /// Points the agent's own `tag` to `image`, unless an operator has installed that name.
     pub async fn move_tag(&self, tag: &ImageName, image: &Image) -> Result<(), ImageError> {
-        let store = self.0.store.of(tag);
+        let store = self.0.store.for_image(tag);
         let name = tag.to_string();
         if store.target(&name).await?.is_some_and(|target| target.digest == image.digest) {
             return Ok(());
         }
         let records = store.records(None).await?;
-        let is_installed =
-            records.iter().any(|record| record.name == name && !record.labels.contains_key(PULLED[0]));
+        let is_installed = records.iter().any(|record| record.name == name && !is_evictable(&record.labels));
         let target = records
             .iter()
             .find_map(|record| record.target.as_ref().filter(|target| target.digest == image.digest));
         if let Some(target) = target.filter(|_| !is_installed) {
-            store.name(&name, target, HashMap::from([PULLED.map(str::to_owned).into()])).await?;
+            store.set_name(&name, target, evictable_labels()).await?;
         }
         Ok(())
     }

@@ -18,18 +18,18 @@ pub(crate) use self::source::Source;
 use super::disk_space::{Reservation, Urgency};
 use super::manifest::Document;
 use super::manifest::platform::{Machine, Search};
-use super::registry::{Registry, RegistryError};
+use super::registry::{RawDocument, Registry, RegistryError};
 use super::store::{Committed, Expected, Opened, Store};
 use super::{ImageError, ImageName, Inner, Progress, Stage, resolve};
 
 /// The most digest mismatches of one blob. The first may be a network error.
-const MISMATCHES: usize = 2;
+const MAX_MISMATCHES: usize = 2;
 /// The polling interval while another program writes a blob that this pull needs.
 const BUSY_PAUSE: Duration = Duration::from_millis(300);
 /// How long that blob may stop growing before this pull downloads it too. The other program may be suspended.
 const BUSY_TIMEOUT: Duration = Duration::from_secs(30);
 /// The most concurrent downloads of one image.
-const BLOBS_AT_ONCE: usize = 4;
+const MAX_PARALLEL_BLOBS: usize = 4;
 
 /// What to pull, and for whom.
 #[derive(Clone, Copy)]
@@ -55,9 +55,17 @@ pub(super) struct Pull<'a> {
     pub(super) namespace: &'a str,
 }
 
+/// An image whose blobs are all in the store.
+pub(super) struct Downloaded {
+    /// Its index or manifest.
+    pub(super) target: Descriptor,
+    /// The disk space for its unpacked files.
+    pub(super) reservation: Reservation,
+}
+
 /// Why an attempt failed.
 enum AttemptError {
-    RegistryError(RegistryError),
+    Registry(RegistryError),
     /// The blob does not match its digest.
     Mismatch(String),
     /// Another program is writing it.
@@ -67,7 +75,7 @@ enum AttemptError {
 
 impl From<RegistryError> for AttemptError {
     fn from(registry_error: RegistryError) -> Self {
-        Self::RegistryError(registry_error)
+        Self::Registry(registry_error)
     }
 }
 
@@ -82,22 +90,21 @@ fn expected(blob: &Blob) -> Expected {
 }
 
 impl Pull<'_> {
-    /// Downloads what this host's platform needs of the image. Returns its descriptor, and the reservation for its
-    /// unpacked files.
-    pub(super) async fn run(&self) -> Result<(Descriptor, Reservation), ImageError> {
+    /// Downloads what this host's platform needs of the image.
+    pub(super) async fn run(&self) -> Result<Downloaded, ImageError> {
         self.progress.set(Stage::Resolving);
         let (target, mut document) = self.document(self.name.digest()).await?;
         let mut search = Search::new(Machine::this());
         let manifest = loop {
-            if let Some(manifest) = search.visit(document).map_err(|why| self.unusable(why))? {
+            if let Some(manifest) = search.visit(document).map_err(|error| error.in_image(self.name))? {
                 break manifest;
             }
-            let digest = search.next().map_err(|why| self.unusable(why))?;
-            document = self.document(Some(&digest)).await?.1;
+            let digest = search.next().map_err(|error| error.in_image(self.name))?;
+            (_, document) = self.document(Some(&digest)).await?;
         };
         // The cache may have another variant, from an archive that lacked this one.
-        self.images.known.lock().remove(&self.name.scope().key(&target.digest));
-        self.keep_layers(&target, manifest.config()).await?;
+        self.images.resolved.lock().remove(&self.name.scope().key(&target.digest));
+        self.lease_layers(&target, manifest.config()).await?;
         let blobs: Vec<_> = [manifest.config()].into_iter().chain(manifest.layers()).collect();
         // Sizes from a registry are untrusted.
         let mut missing = 0_u64;
@@ -116,14 +123,14 @@ impl Pull<'_> {
         let (arrived, arrivals) = watch::channel(());
         let fetch = async move {
             stream::iter(fetches)
-                .buffer_unordered(BLOBS_AT_ONCE)
+                .buffer_unordered(MAX_PARALLEL_BLOBS)
                 .map_ok(|()| arrived.send_replace(()))
                 .try_collect::<()>()
                 .await
         };
         tokio::try_join!(fetch, Box::pin(self.unpack_early(&target, arrivals)))?;
         reservation.fetched(missing);
-        Ok((target, reservation))
+        Ok(Downloaded { target, reservation })
     }
 
     /// Unpacks the lower layers while others are being downloaded, which lasts until `arrivals` is closed.
@@ -139,13 +146,12 @@ impl Pull<'_> {
             let _slot = self.images.unpacking.take(&self.images.config.snapshotter, self.namespace).await;
             let locks = &self.images.layer_locks;
             // The caller unpacks the rest, and reports a layer that cannot be unpacked.
-            if arrivals.has_changed().is_err()
-                || self
-                    .store
-                    .unpack_layers(&image.layers[..count], locks, &Progress::default())
-                    .await
-                    .is_err()
-            {
+            if arrivals.has_changed().is_err() {
+                break;
+            }
+            let unpacked =
+                self.store.unpack_layers(&image.layers[..count], locks, &Progress::default()).await;
+            if unpacked.is_err() {
                 break;
             }
         }
@@ -154,12 +160,12 @@ impl Pull<'_> {
 
     /// Adds layers that are already unpacked to the lease. They may be shared with an image that is removed to free
     /// space.
-    async fn keep_layers(&self, target: &Descriptor, config: &Blob) -> Result<(), ImageError> {
-        resolve::check_configuration(config.size()).map_err(|why| self.unusable(why))?;
+    async fn lease_layers(&self, target: &Descriptor, config: &Blob) -> Result<(), ImageError> {
+        resolve::check_configuration(config.size()).map_err(|error| error.in_image(self.name))?;
         self.blob(expected(config)).await?;
         let Some(image) = self.images.read(self.name, &target.digest).await? else { return Ok(()) };
         for layer in image.layers.iter().rev() {
-            if self.store.keep_layer(&layer.chain_id).await? {
+            if self.store.lease_layer(&layer.chain_id).await? {
                 break;
             }
         }
@@ -168,10 +174,10 @@ impl Pull<'_> {
 
     /// Downloads and stores the index or manifest with `digest`, or else the image's own.
     async fn document(&self, digest: Option<&str>) -> Result<(Descriptor, Document), ImageError> {
-        let (bytes, digest) =
+        let RawDocument { bytes, digest } =
             self.source.document(digest).await.map_err(|error| final_error(self.name, error))?;
-        let document = Document::parse(&bytes).map_err(|why| self.unusable(why))?;
-        let target = self.store.keep(&document, &digest, &bytes).await?;
+        let document = Document::parse(&bytes).map_err(|error| error.in_image(self.name))?;
+        let target = self.store.write_document(&document, &digest, &bytes).await?;
         Ok((target, document))
     }
 
@@ -184,33 +190,33 @@ impl Pull<'_> {
         let mut reference =
             format!("sandkeeper-{}-{}", self.source.host(), self.name.scope().key(&expected.digest));
         // Since when the other writer has been stalled, and at which offset.
-        let mut standstill: Option<(Instant, i64)> = None;
+        let mut stalled: Option<(Instant, i64)> = None;
         loop {
             let before = furthest;
-            let stop = match self.attempt(&expected, &reference, &mut furthest).await {
+            let error = match self.attempt(&expected, &reference, &mut furthest).await {
                 Ok(()) => return Ok(()),
-                Err(stop) => stop,
+                Err(error) => error,
             };
             if furthest > before {
                 retries = self.source.retries();
             }
-            let registry_error = match stop {
+            let registry_error = match error {
                 AttemptError::Busy => {
                     let written = self.store.written(&reference).await?;
-                    match standstill {
+                    match stalled {
                         Some((since, before)) if before == written => {
                             if since.elapsed() > BUSY_TIMEOUT {
                                 reference = format!("{reference}-{}", Uuid::new_v4());
-                                standstill = None;
+                                stalled = None;
                             }
                         }
-                        _ => standstill = Some((Instant::now(), written)),
+                        _ => stalled = Some((Instant::now(), written)),
                     }
                     tokio::time::sleep(BUSY_PAUSE).await;
                     continue;
                 }
                 AttemptError::Store(error) => return Err(error),
-                AttemptError::RegistryError(registry_error) => registry_error,
+                AttemptError::Registry(registry_error) => registry_error,
                 AttemptError::Mismatch(why) => {
                     mismatches += 1;
                     let why = format!(
@@ -218,7 +224,7 @@ impl Pull<'_> {
                         self.source.host(),
                         expected.digest
                     );
-                    if mismatches == MISMATCHES {
+                    if mismatches == MAX_MISMATCHES {
                         RegistryError::Permanent(why)
                     } else {
                         RegistryError::Transient(why)
@@ -238,29 +244,31 @@ impl Pull<'_> {
     ) -> Result<(), AttemptError> {
         let _slot = self.images.downloads.take(self.source.host(), self.namespace).await;
         let mut writer = match self.store.writer(reference, expected.clone()).await? {
-            Opened::There => {
-                self.count(expected.size, furthest);
+            Opened::Exists => {
+                self.report_progress(expected.size, furthest);
                 return Ok(());
             }
             Opened::Busy => return Err(AttemptError::Busy),
             Opened::Writer(writer) => writer,
         };
-        self.count(writer.offset(), furthest);
+        self.report_progress(writer.offset(), furthest);
         if writer.offset() < expected.size {
-            let mut pieces = self.source.blob(&expected.digest, writer.offset()).await?;
-            if !pieces.continued {
+            let mut chunks = self.source.blob(&expected.digest, writer.offset()).await?;
+            if !chunks.starts_at_offset {
                 writer.restart();
             }
-            while let Some(piece) = pieces.stream.next().await {
-                let piece = match piece {
-                    Ok(piece) => piece,
+            while let Some(chunk) = chunks.stream.next().await {
+                let chunk = match chunk {
+                    Ok(chunk) => chunk,
                     Err(error) => {
+                        // The next attempt resumes after what is flushed.
                         writer.flush().await?;
                         return Err(error.into());
                     }
                 };
-                writer.write(&piece).await?;
-                self.count(writer.offset(), furthest);
+                writer.write(&chunk).await?;
+                self.report_progress(writer.offset(), furthest);
+                // The source is sending more than it announced. The commit rejects the blob.
                 if writer.offset() > expected.size {
                     break;
                 }
@@ -280,13 +288,10 @@ impl Pull<'_> {
         }
     }
 
-    fn count(&self, offset: u64, furthest: &mut u64) {
+    /// Reports the bytes beyond `furthest`, so that a repeated download does not count twice.
+    fn report_progress(&self, offset: u64, furthest: &mut u64) {
         self.progress.fetched(offset.saturating_sub(*furthest));
         *furthest = offset.max(*furthest);
-    }
-
-    fn unusable(&self, why: String) -> ImageError {
-        ImageError::Unusable { name: self.name.to_string(), why }
     }
 }
 

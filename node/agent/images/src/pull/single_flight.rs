@@ -14,10 +14,15 @@ use crate::{Image, ImageError, ImageName, Progress, Stage};
 type Outcome = Result<Arc<Image>, Arc<ImageError>>;
 type Work = BoxFuture<'static, Outcome>;
 
+struct RunningPull {
+    work: WeakShared<Work>,
+    progress: Progress,
+}
+
 /// The pulls in progress, by image. The waiters poll a pull, so it stops when the last one leaves.
 #[derive(Default)]
 pub(crate) struct SingleFlight {
-    under_way: Mutex<HashMap<ImageName, (WeakShared<Work>, Progress)>>,
+    pulls: Mutex<HashMap<ImageName, RunningPull>>,
 }
 
 impl fmt::Debug for SingleFlight {
@@ -27,8 +32,8 @@ impl fmt::Debug for SingleFlight {
 }
 
 impl SingleFlight {
-    fn lock(&self) -> MutexGuard<'_, HashMap<ImageName, (WeakShared<Work>, Progress)>> {
-        self.under_way.lock()
+    fn lock(&self) -> MutexGuard<'_, HashMap<ImageName, RunningPull>> {
+        self.pulls.lock()
     }
 
     /// Waits for the pull of `name`, and starts it with `work` if none is in progress.
@@ -36,21 +41,20 @@ impl SingleFlight {
     where
         F: Future<Output = Result<Arc<Image>, ImageError>> + Send + 'static,
     {
-        let shared = self.join(name, work);
-        shared.await
+        self.join(name, work).await
     }
 
     fn join<F>(&self, name: ImageName, work: impl FnOnce(Progress) -> F) -> Shared<Work>
     where
         F: Future<Output = Result<Arc<Image>, ImageError>> + Send + 'static,
     {
-        let mut under_way = self.lock();
-        let running = under_way.get(&name).and_then(|(work, _)| work.upgrade());
+        let mut pulls = self.lock();
+        let running = pulls.get(&name).and_then(|pull| pull.work.upgrade());
         // A result goes only to those who waited for it. A later caller needs a fresh attempt.
         if let Some(running) = running.filter(|running| running.peek().is_none()) {
             return running;
         }
-        under_way.retain(|_, (work, _)| work.upgrade().is_some());
+        pulls.retain(|_, pull| pull.work.upgrade().is_some());
         let progress = Progress::default();
         let work = work(progress.clone());
         let image = name.to_string();
@@ -62,15 +66,15 @@ impl SingleFlight {
         let work = AssertUnwindSafe(work).catch_unwind().map(|result| result.unwrap_or_else(panicked));
         let shared = work.map(|result| result.map_err(Arc::new)).boxed().shared();
         let weak = shared.downgrade().expect("the future has not completed");
-        under_way.insert(name, (weak, progress));
+        pulls.insert(name, RunningPull { work: weak, progress });
         shared
     }
 
     /// The progress of the pull of `name`.
     pub(crate) fn stage(&self, name: &ImageName) -> Option<Stage> {
-        let under_way = self.lock();
-        let (work, progress) = under_way.get(name)?;
-        let _still_going = work.upgrade().filter(|work| work.peek().is_none())?;
+        let pulls = self.lock();
+        let RunningPull { work, progress } = pulls.get(name)?;
+        let _unfinished = work.upgrade().filter(|work| work.peek().is_none())?;
         Some(*progress.subscribe().borrow())
     }
 }

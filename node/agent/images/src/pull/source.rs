@@ -4,8 +4,8 @@ use futures::{StreamExt as _, TryStreamExt as _};
 use tonic::{Code, Status};
 
 use crate::cluster_client::ClusterClient;
-use crate::manifest::{self, MAX_DOCUMENT};
-use crate::registry::{Pieces, Registry, RegistryError, Retries};
+use crate::manifest::{self, MAX_DOCUMENT_BYTES};
+use crate::registry::{BlobChunks, RawDocument, Registry, RegistryError, Retries};
 
 /// One source of one image.
 #[derive(Clone, Copy)]
@@ -32,33 +32,33 @@ impl<'a> Source<'a> {
     }
 
     /// See [`Registry::document`].
-    pub(crate) async fn document(self, digest: Option<&str>) -> Result<(Vec<u8>, String), RegistryError> {
+    pub(crate) async fn document(self, digest: Option<&str>) -> Result<RawDocument, RegistryError> {
         if let Self::Registry(registry) = self {
             return registry.document(digest).await;
         }
         let digest = digest.unwrap_or_default();
-        let mut pieces = self.blob(digest, 0).await?.stream;
+        let mut chunks = self.blob(digest, 0).await?.stream;
         let mut bytes = Vec::new();
-        while bytes.len() <= MAX_DOCUMENT
-            && let Some(piece) = pieces.try_next().await?
+        while bytes.len() <= MAX_DOCUMENT_BYTES
+            && let Some(chunk) = chunks.try_next().await?
         {
-            bytes.extend_from_slice(&piece);
+            bytes.extend_from_slice(&chunk);
         }
         if manifest::digest(&bytes) != digest {
             let why = format!("the cluster sent a manifest that does not match digest {digest}");
             return Err(RegistryError::Local(why));
         }
-        Ok((bytes, digest.to_owned()))
+        Ok(RawDocument { bytes, digest: digest.to_owned() })
     }
 
     /// See [`Registry::blob`].
-    pub(crate) async fn blob(self, digest: &str, offset: u64) -> Result<Pieces, RegistryError> {
+    pub(crate) async fn blob(self, digest: &str, offset: u64) -> Result<BlobChunks, RegistryError> {
         match self {
             Self::Registry(registry) => registry.blob(digest, offset).await,
             Self::Cluster(client, namespace) => {
                 let stream =
                     client.download(namespace, digest, offset).map_err(|status| final_error(&status));
-                Ok(Pieces { continued: true, stream: stream.boxed() })
+                Ok(BlobChunks { starts_at_offset: true, stream: stream.boxed() })
             }
         }
     }

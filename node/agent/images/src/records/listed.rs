@@ -42,6 +42,6 @@ impl Images {
     /// if there was no such image.
     pub async fn remove(&self, reference: &str) -> Result<Option<ImageName>, ImageError> {
         let name = ImageName::parse(reference)?;
-        Ok(self.0.store.forget(&name.to_string()).await?.then_some(name))
+        Ok(self.0.store.remove_name(&name.to_string()).await?.then_some(name))
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! The list is only in memory. What a restart forgets is evicted like any unused image.
 
-use crate::store::PULLED;
+use crate::store::is_evictable;
 use crate::{ImageError, ImageName, Images};
 
 /// The most images that wait for their last container to end.
@@ -18,12 +18,12 @@ impl Images {
             waiting.insert(image.to_string());
         }
         let mut records = store.records(None).await?;
-        records.retain(|record| record.labels.contains_key(PULLED[0]) && waiting.contains(&record.name));
+        records.retain(|record| is_evictable(&record.labels) && waiting.contains(&record.name));
         *waiting = records.iter().map(|record| record.name.clone()).collect();
         let in_use = store.in_use().await?;
         for record in records {
             if !in_use.contains(&record.name) {
-                store.forget(&record.name).await?;
+                store.remove_name(&record.name).await?;
                 waiting.remove(&record.name);
             }
         }

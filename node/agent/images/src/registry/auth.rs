@@ -38,7 +38,7 @@ struct TokenResponse {
 
 impl Challenge {
     /// The challenge of a response. Bearer is preferred, and every other scheme is treated as Basic.
-    pub(super) fn of(headers: &HeaderMap) -> Option<Self> {
+    pub(super) fn from_headers(headers: &HeaderMap) -> Option<Self> {
         let values = headers.get_all(WWW_AUTHENTICATE).iter().filter_map(|value| value.to_str().ok());
         let bearer = values
             .flat_map(|value| ChallengeParser::new(value).map_while(Result::ok))
@@ -145,7 +145,9 @@ mod tests {
     #[test]
     fn bearer_is_preferred_among_several_challenges() {
         let of = |values: &[&str]| {
-            Challenge::of(&values.iter().map(|value| (WWW_AUTHENTICATE, value.parse().unwrap())).collect())
+            Challenge::from_headers(
+                &values.iter().map(|value| (WWW_AUTHENTICATE, value.parse().unwrap())).collect(),
+            )
         };
         let bearer =
             r#"bearer Realm="http://localhost/token",service=registry,scope="repository:a:pull,push""#;
@@ -169,7 +171,7 @@ mod tests {
             let Ok(value) = HeaderValue::from_bytes(bytes) else { return false };
             let names = [WWW_AUTHENTICATE, reqwest::header::RETRY_AFTER];
             let headers = HeaderMap::from_iter(names.map(|name| (name, value.clone())));
-            matches!(Challenge::of(&headers), Some(Challenge::Bearer(_)))
+            matches!(Challenge::from_headers(&headers), Some(Challenge::Bearer(_)))
                 | matches!(RegistryError::retry_later(String::new(), &headers), RegistryError::Throttled(..))
         });
     }

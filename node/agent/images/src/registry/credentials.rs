@@ -76,6 +76,11 @@ impl From<&v1::RegistryLogin> for Login {
     }
 }
 
+/// Why a stored login cannot be used.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub(super) struct LoginError(String);
+
 /// What a path in a key of `auths` means.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Dialect {
@@ -115,9 +120,9 @@ struct HelperResponse {
 ///
 /// # Errors
 /// Why a file or a helper cannot be used, if no other has a login. A missing login is not an error.
-pub(super) async fn find(name: &str, file: Option<&Path>) -> Result<Login, String> {
+pub(super) async fn find(name: &str, file: Option<&Path>) -> Result<Login, LoginError> {
     let files = file.map_or_else(|| default_files(false), |file| vec![(file.to_owned(), Dialect::Docker)]);
-    search(name, files, file.is_none()).await
+    search(name, files, file.is_none()).await.map_err(LoginError)
 }
 
 async fn search(name: &str, files: Vec<(PathBuf, Dialect)>, may_be_missing: bool) -> Result<Login, String> {
@@ -162,7 +167,7 @@ pub async fn stored_login(image: &ImageName) -> Result<Option<v1::RegistryLogin>
 /// # Errors
 /// Why the stored login cannot be used.
 pub async fn docker_login(host: &str) -> Result<Option<(String, String)>, String> {
-    match find(host, None).await? {
+    match find(host, None).await.map_err(|error| error.0)? {
         Login::Anonymous => Ok(None),
         Login::Password { user, password } => Ok(Some((user, password))),
         Login::IdentityToken(_) | Login::RegistryToken(_) => {
@@ -173,13 +178,13 @@ pub async fn docker_login(host: &str) -> Result<Option<(String, String)>, String
 
 /// Docker's file, and then those of podman, buildah and skopeo. An agent's logins serve every namespace, so it reads
 /// podman's only from a file that its operator has named.
-fn default_files(of_caller: bool) -> Vec<(PathBuf, Dialect)> {
+fn default_files(is_for_caller: bool) -> Vec<(PathBuf, Dialect)> {
     let variable = |name: &str| std::env::var_os(name).filter(|path| !path.is_empty()).map(PathBuf::from);
     // `home_dir` also works for a systemd service of root, which has no `HOME`.
     let dir =
         |name: &str, in_home: &str| variable(name).or_else(|| Some(std::env::home_dir()?.join(in_home)));
     let docker = dir("DOCKER_CONFIG", ".docker").map(|dir| (dir.join("config.json"), Dialect::Docker));
-    if !of_caller {
+    if !is_for_caller {
         return docker
             .into_iter()
             .chain(variable("REGISTRY_AUTH_FILE").map(|path| (path, Dialect::Podman)))
@@ -219,15 +224,11 @@ async fn find_in(text: &[u8], name: &str, dialect: Dialect, helper_prefix: &str)
     }
     let mut auths = config.auths.unwrap_or_default();
     let mut prefixes = std::iter::successors(Some(name), |name| Some(name.rsplit_once('/')?.0));
-    let own = prefixes.find_map(|prefix| if prefix == host { None } else { auths.remove(prefix) });
+    let longest = prefixes.find(|prefix| *prefix != host && auths.contains_key(*prefix));
+    let for_repository = longest.and_then(|prefix| auths.remove(prefix));
     auths.retain(|key, _| dialect == Dialect::Docker || key.contains("://") || !key.contains('/'));
-    match own
-        .as_ref()
-        .or_else(|| lookup(Some(&auths), server))
-        .and_then(Option::as_ref)
-        .map(Entry::login)
-        .transpose()?
-    {
+    let entry = for_repository.as_ref().or_else(|| lookup(Some(&auths), server)).and_then(Option::as_ref);
+    match entry.map(Entry::login).transpose()? {
         None | Some(Login::Anonymous) => from_helper,
         Some(login) => Ok(login),
     }

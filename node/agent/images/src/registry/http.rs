@@ -21,10 +21,10 @@ const MAX_REDIRECTS: usize = 10;
 /// The largest body of an error response that is read, in bytes.
 const MAX_ERROR_BODY: usize = 64 * 1024;
 /// How much of it appears in a message, in characters.
-const QUOTED: usize = 200;
+const MAX_QUOTED_CHARS: usize = 200;
 
 /// A hint, because `sudo` and systemd drop the proxy variables.
-const PROXY: &str = ". If this host uses a proxy, set HTTPS_PROXY in the agent's environment.";
+const PROXY_HINT: &str = ". If this host uses a proxy, set HTTPS_PROXY in the agent's environment.";
 
 /// The connections of one pull.
 #[derive(Default)]
@@ -99,7 +99,8 @@ fn unreachable(url: &Url, error: reqwest::Error) -> RegistryError {
         .into_iter()
         .any(|name| std::env::var_os(name).is_some_and(|value| !value.is_empty()));
     // A host that has sent a certificate is reachable.
-    let proxy = if has_proxy || url.scheme() != "https" || text.contains("certificate") { "" } else { PROXY };
+    let proxy =
+        if has_proxy || url.scheme() != "https" || text.contains("certificate") { "" } else { PROXY_HINT };
     if is_loopback(url) {
         RegistryError::Transient(format!("cannot reach {host}: {text}"))
     } else if text.contains("InvalidContentType") {
@@ -159,7 +160,7 @@ pub(super) async fn describe(response: &mut Response) -> String {
     // The signature in a download's URL may be quoted, as S3 does in the details after its message.
     let text = text.split_inclusive("</Message>").next().unwrap_or_default();
     let text: String =
-        text.trim().chars().take(QUOTED).map(|c| if c.is_control() { ' ' } else { c }).collect();
+        text.trim().chars().take(MAX_QUOTED_CHARS).map(|c| if c.is_control() { ' ' } else { c }).collect();
     format!("status {} {text}", response.status()).trim_end().to_owned()
 }
 

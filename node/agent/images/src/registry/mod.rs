@@ -33,7 +33,7 @@ use self::credentials::Login;
 pub(super) use self::retries::Retries;
 use self::session::Session;
 use super::ImageName;
-use super::manifest::{self, ACCEPTED, MAX_DOCUMENT};
+use super::manifest::{self, ACCEPTED, MAX_DOCUMENT_BYTES};
 
 /// Where Docker itself pulls from Docker Hub, and so the host that firewalls admit.
 const DOCKER_HUB_API: &str = "registry-1.docker.io";
@@ -45,10 +45,17 @@ pub(super) struct Registry {
     is_mirror: bool,
 }
 
+/// An index or a manifest that matches its digest, and is not parsed yet.
+#[derive(Debug)]
+pub(super) struct RawDocument {
+    pub(super) bytes: Vec<u8>,
+    pub(super) digest: String,
+}
+
 /// The chunks of a blob.
-pub(super) struct Pieces {
+pub(super) struct BlobChunks {
     /// The stream starts at the requested offset. Otherwise it starts at 0.
-    pub(super) continued: bool,
+    pub(super) starts_at_offset: bool,
     pub(super) stream: BoxStream<'static, Result<Bytes, RegistryError>>,
 }
 
@@ -56,14 +63,15 @@ impl Registry {
     /// The registry that `name` names.
     pub(super) fn origin(name: &ImageName, config: &RegistryConfig) -> Self {
         let is_hub = canonical_host(name.registry()) == "docker.io";
-        let hosts = (name.registry(), if is_hub { DOCKER_HUB_API } else { name.registry() });
-        let scheme = plain_http(config, hosts.0);
+        let host = name.registry();
+        let api_host = if is_hub { DOCKER_HUB_API } else { host };
+        let scheme = plain_http(config, host);
         let repository = name.reference().repository().to_owned();
-        let session = Session::new(hosts, scheme, repository, config.credentials.clone());
+        let session = Session::new(host, api_host, scheme, repository, config.credentials.clone());
         Self { session, name: name.clone(), is_mirror: false }
     }
 
-    /// The same registry with a tenant's login instead of the agent's. `None`: `logins` has none for it.
+    /// The registry of `name`, with a tenant's login instead of the agent's. `None`: `logins` has none for it.
     pub(super) fn with_login(
         name: &ImageName,
         config: &RegistryConfig,
@@ -76,14 +84,14 @@ impl Registry {
         Some(registry)
     }
 
-    /// The mirrors of that registry, in order.
+    /// The mirrors of the registry of `name`, in order.
     pub(super) fn mirrors(name: &ImageName, config: &RegistryConfig) -> Vec<Self> {
         let origin = canonical_host(name.registry());
         let source = |mirror: &Mirror| {
             let scheme = mirror.scheme.or_else(|| plain_http(config, &mirror.host));
             let repository = format!("{}{}", mirror.prefix, name.reference().repository());
             let session =
-                Session::new((&mirror.host, &mirror.host), scheme, repository, config.credentials.clone());
+                Session::new(&mirror.host, &mirror.host, scheme, repository, config.credentials.clone());
             Self { session, name: name.clone(), is_mirror: true }
         };
         config.mirrors.iter().filter(|mirror| mirror.origin == origin).map(source).collect()
@@ -99,9 +107,8 @@ impl Registry {
         Retries::new(self.is_mirror)
     }
 
-    /// Downloads the index or manifest with `digest`, or else the image's own, with retries. Returns it with its
-    /// verified digest.
-    pub(super) async fn document(&self, digest: Option<&str>) -> Result<(Vec<u8>, String), RegistryError> {
+    /// Downloads the index or manifest with `digest`, or else the image's own, with retries.
+    pub(super) async fn document(&self, digest: Option<&str>) -> Result<RawDocument, RegistryError> {
         let mut retries = self.retries();
         loop {
             match self.try_document(digest.or(self.name.digest())).await {
@@ -132,7 +139,7 @@ impl Registry {
         match announced.filter(is_usable) {
             Some(digest) => Ok(digest.to_owned()),
             // Not every registry supports HEAD, and only GET has the reason of a failure.
-            None => Ok(self.try_document(self.name.digest()).await?.1),
+            None => Ok(self.try_document(self.name.digest()).await?.digest),
         }
     }
 
@@ -145,11 +152,13 @@ impl Registry {
         if self.is_mirror { format!("{path}?ns={}", self.name.registry()) } else { path.to_owned() }
     }
 
-    async fn try_document(&self, digest: Option<&str>) -> Result<(Vec<u8>, String), RegistryError> {
+    async fn try_document(&self, digest: Option<&str>) -> Result<RawDocument, RegistryError> {
         let host = self.host();
         let mut response = self.get(&self.manifest_path(digest), &accepted()).await?;
-        let bytes = http::body(&mut response, MAX_DOCUMENT).await?.ok_or_else(|| {
-            RegistryError::Permanent(format!("{host} sent a manifest of more than {MAX_DOCUMENT} bytes"))
+        let bytes = http::body(&mut response, MAX_DOCUMENT_BYTES).await?.ok_or_else(|| {
+            RegistryError::Permanent(format!(
+                "{host} sent a manifest of more than {MAX_DOCUMENT_BYTES} bytes"
+            ))
         })?;
         let expected = digest.or(announced_digest(&response));
         let actual = manifest::digest_like(expected.unwrap_or_default(), &bytes);
@@ -157,19 +166,19 @@ impl Registry {
             Some(expected) if expected != actual => Err(RegistryError::Transient(format!(
                 "{host} sent a manifest that does not match digest {expected}"
             ))),
-            _ => Ok((bytes, actual)),
+            _ => Ok(RawDocument { bytes, digest: actual }),
         }
     }
 
     /// Streams a blob, from `offset` if the registry supports that. The content is not verified.
-    pub(super) async fn blob(&self, digest: &str, offset: u64) -> Result<Pieces, RegistryError> {
+    pub(super) async fn blob(&self, digest: &str, offset: u64) -> Result<BlobChunks, RegistryError> {
         let range = HeaderValue::try_from(format!("bytes={offset}-")).ok().filter(|_| offset > 0);
         let headers = range.into_iter().map(|range| (RANGE, range)).collect();
         let response = self.get(&format!("blobs/{digest}"), &headers).await?;
-        let continued = offset == 0 || response.status() == StatusCode::PARTIAL_CONTENT;
+        let starts_at_offset = offset == 0 || response.status() == StatusCode::PARTIAL_CONTENT;
         let host = self.host().to_owned();
         let stream = response.bytes_stream().map_err(move |error| http::interrupted(&host, error));
-        Ok(Pieces { continued, stream: stream.boxed() })
+        Ok(BlobChunks { starts_at_offset, stream: stream.boxed() })
     }
 
     async fn get(&self, path: &str, headers: &HeaderMap) -> Result<Response, RegistryError> {
@@ -179,18 +188,19 @@ impl Registry {
         }
         let host = self.host();
         let status = response.status();
-        let said = http::describe(&mut response).await;
+        let description = http::describe(&mut response).await;
         // Some registries send these error codes with other statuses than the specification's.
-        let has_code = |code: &str| said.contains(&format!("\"{code}\""));
+        let has_code = |code: &str| description.contains(&format!("\"{code}\""));
         let is_denied =
             matches!(status.as_u16(), 401 | 403) || has_code("UNAUTHORIZED") || has_code("DENIED");
         Err(if status == StatusCode::TOO_MANY_REQUESTS || has_code("TOOMANYREQUESTS") {
-            let why = format!("{host} returned {said}; a login or a --registry-mirror may raise its limit");
+            let why =
+                format!("{host} returned {description}; a login or a --registry-mirror may raise its limit");
             RegistryError::rate_limited(why, response.headers())
         } else if http::is_transient(&response) {
-            RegistryError::retry_later(format!("{host} returned {said}"), response.headers())
+            RegistryError::retry_later(format!("{host} returned {description}"), response.headers())
         } else if is_denied {
-            self.session.denied(&response, &said).await
+            self.session.denied(&response, &description).await
         } else if status == StatusCode::PROXY_AUTHENTICATION_REQUIRED {
             RegistryError::Local(format!("the proxy for {host} requires a login; add it to the proxy's URL"))
         } else if let Some(digest) = path.strip_prefix("blobs/").filter(|_| status == StatusCode::NOT_FOUND) {
@@ -201,7 +211,7 @@ impl Registry {
                 self.name
             ))
         } else {
-            RegistryError::Permanent(format!("{host} refused the request with {said}"))
+            RegistryError::Permanent(format!("{host} refused the request with {description}"))
         })
     }
 }

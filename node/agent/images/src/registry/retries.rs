@@ -9,7 +9,7 @@ use super::error::RegistryError;
 /// The most consecutive attempts without progress. With backoff, a registry that refuses connections gets about ten
 /// seconds.
 const ATTEMPTS: usize = 6;
-/// The same for a mirror, which has a fallback.
+/// A mirror gets fewer attempts, because it has a fallback.
 const MIRROR_ATTEMPTS: usize = 2;
 const FIRST_PAUSE: Duration = Duration::from_millis(200);
 const LONGEST_PAUSE: Duration = Duration::from_secs(5);
@@ -17,7 +17,8 @@ const LONGEST_PAUSE: Duration = Duration::from_secs(5);
 const LONGEST_RETRY_AFTER: Duration = Duration::from_secs(60);
 /// How many authorization failures count as final.
 const MAX_UNAUTHORIZED: usize = 3;
-/// The same for a rate limit. One of seconds passes within these attempts, and further ones would only prolong one of hours.
+/// How many rate-limited responses count as final. A limit of seconds passes within these attempts, and further
+/// ones would only prolong a limit of hours.
 const MAX_RATE_LIMITED: usize = 3;
 const RATE_LIMIT_PAUSE: Duration = Duration::from_secs(1);
 

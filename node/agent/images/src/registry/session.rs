@@ -30,6 +30,7 @@ pub(super) struct Session {
     grant: Mutex<Grant>,
 }
 
+/// The current authorization of a session.
 #[derive(Default)]
 struct Grant {
     login: Login,
@@ -55,7 +56,8 @@ impl Grant {
 impl Session {
     /// Without a `scheme`, only a loopback host may use plain HTTP.
     pub(super) fn new(
-        (host, api_host): (&str, &str),
+        host: &str,
+        api_host: &str,
         scheme: Option<&'static str>,
         repository: String,
         credentials: Option<PathBuf>,
@@ -128,7 +130,7 @@ impl Session {
         denied: Response,
         headers: &HeaderMap,
     ) -> Result<Response, RegistryError> {
-        let Some(challenge) = Challenge::of(denied.headers()) else { return Ok(denied) };
+        let Some(challenge) = Challenge::from_headers(denied.headers()) else { return Ok(denied) };
         let host = http::authority(denied.url());
         let header = challenge.respond(&self.http, &host, &self.repository, &Login::default()).await?;
         let Some(header) = header else { return Ok(denied) };
@@ -154,7 +156,7 @@ impl Session {
     }
 
     fn own_challenge(&self, response: &Response) -> Option<Challenge> {
-        Challenge::of(response.headers()).filter(|_| self.is_own(response))
+        Challenge::from_headers(response.headers()).filter(|_| self.is_own(response))
     }
 
     /// Whether a response comes from this host, and not from the target of a redirect.
@@ -173,17 +175,17 @@ impl Session {
         if grant.header.as_ref() == rejected {
             // A helper's credentials expire too, so they are looked up each time.
             let name = format!("{}/{}", self.host, self.repository);
-            let found = match &self.login {
+            let login = match &self.login {
                 Some(login) => Ok(login.clone()),
                 None => credentials::find(&name, self.credentials.as_deref()).await,
             };
             // As with Docker, a broken helper does not prevent the pull of a public image.
-            let login_failure = found.as_ref().err().cloned();
+            let login_failure = login.as_ref().err().map(ToString::to_string);
             if let Some(why) = login_failure.as_ref().filter(|_| grant.login_failure.is_none()) {
                 tracing::warn!("pulling without a login: {why}");
             }
             let mut new =
-                Grant { login: found.unwrap_or_default(), header: None, is_demanded: true, login_failure };
+                Grant { login: login.unwrap_or_default(), header: None, is_demanded: true, login_failure };
             let header = challenge.respond(&self.http, &self.host, &self.repository, &new.login).await;
             new.header = header.map_err(|error| new.explain(error))?;
             *grant = new;

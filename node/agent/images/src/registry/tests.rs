@@ -34,7 +34,8 @@ fn client(mock: &Mock) -> Client {
 impl Client {
     async fn assert_manifest(&self) {
         let expected = (MANIFEST.into(), manifest::digest(MANIFEST.as_bytes()));
-        assert_eq!(self.registry.document(None).await.unwrap(), expected);
+        let RawDocument { bytes, digest } = self.registry.document(None).await.unwrap();
+        assert_eq!((bytes, digest), expected);
     }
 
     /// The error of one attempt.
@@ -173,7 +174,7 @@ async fn credentials_do_not_follow_a_redirect_to_another_host() {
     })
     .await;
     let client = client(&mock);
-    assert!(client.registry.blob("sha256:1", 5).await.unwrap().continued);
+    assert!(client.registry.blob("sha256:1", 5).await.unwrap().starts_at_offset);
     // The challenge of the other host gets no credentials.
     assert!(client.error().await.starts_with("Unauthorized"));
 
@@ -226,9 +227,9 @@ async fn a_loopback_registry_may_use_tls() {
 
 #[tokio::test]
 async fn manifests_and_tokens_are_bounded() {
-    let mock = Mock::start(|seen| Reply::new(200, vec![b' '; MAX_DOCUMENT + seen.number])).await;
+    let mock = Mock::start(|seen| Reply::new(200, vec![b' '; MAX_DOCUMENT_BYTES + seen.number])).await;
     let manifests = client(&mock);
-    assert_eq!(manifests.registry.document(None).await.unwrap().0.len(), MAX_DOCUMENT);
+    assert_eq!(manifests.registry.document(None).await.unwrap().bytes.len(), MAX_DOCUMENT_BYTES);
     assert!(manifests.error().await.contains("a manifest of more than 8388608 bytes"));
     let tokens = Mock::start(|_| Reply::new(200, json!({"token": "t".repeat(1 << 20)}).to_string())).await;
     assert!(client(&with_tokens(&tokens).await).error().await.contains("sent more than 1048576 bytes"));
@@ -244,7 +245,10 @@ async fn a_manifest_must_match_the_requested_or_announced_digest() {
     let client = client(&mock);
     assert!(client.registry.try_document(Some(&other)).await.is_err());
     let sha512 = manifest::digest_like("sha512:", MANIFEST.as_bytes());
-    assert_eq!(client.registry.try_document(Some(&sha512)).await.unwrap().1.len(), "sha512:".len() + 128);
+    assert_eq!(
+        client.registry.try_document(Some(&sha512)).await.unwrap().digest.len(),
+        "sha512:".len() + 128
+    );
 }
 
 #[tokio::test]

@@ -21,7 +21,7 @@ pub(super) const TIMEOUT: Duration = Duration::from_secs(15 * 60);
 /// How often a build checks whether the tool has exited.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// The most bytes of the tool's messages in an error.
-const MAX_MESSAGE: u64 = 1024;
+const MAX_MESSAGE_BYTES: u64 = 1024;
 const TOOL: &str = "mkfs.erofs";
 
 /// The tool's name and version. Version 1.5 has no `--version`, so this builds an empty image.
@@ -107,7 +107,7 @@ fn run(workspace: &Workspace, check: impl Fn() -> io::Result<()>) -> io::Result<
         return std::fs::remove_file(&log);
     }
     let mut message = Vec::new();
-    File::open(&log)?.take(MAX_MESSAGE).read_to_end(&mut message)?;
+    File::open(&log)?.take(MAX_MESSAGE_BYTES).read_to_end(&mut message)?;
     Err(io::Error::other(format!("{status}: {}", String::from_utf8_lossy(&message).trim().escape_debug())))
 }
 

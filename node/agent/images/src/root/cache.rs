@@ -124,8 +124,13 @@ impl Cache {
     /// Evicts the least recently used root image, if that frees space on the disk of `path`. Returns whether it did.
     pub(crate) fn evict_one_from(&self, path: &Path) -> bool {
         let device = |path: &Path| fs::metadata(path).map(|metadata| metadata.dev()).ok();
-        device(path) == device(&self.dir)
-            && self.unused().is_ok_and(|unused| unused.first().is_some_and(|key| self.remove(key).is_ok()))
+        if device(path) != device(&self.dir) {
+            return false;
+        }
+        let Some(oldest) = self.unused().ok().and_then(|unused| unused.into_iter().next()) else {
+            return false;
+        };
+        self.remove(&oldest).is_ok()
     }
 
     fn names(&self) -> Result<Vec<String>, FileFault> {

@@ -23,6 +23,7 @@ use uuid::Uuid;
 use self::cache::{Cache, Key};
 pub(crate) use self::error::RootImageError;
 use self::mount::Snapshot;
+use super::store::Leased;
 use super::store::Store;
 use super::{ContainerdFault, Image, Images, lease_time, prepare_snapshot};
 
@@ -100,7 +101,7 @@ impl RootImages {
             }
         };
         // If the agent dies, the snapshot goes when the lease expires.
-        let (store, lease) = store.leased(lease_time(Some(build::TIMEOUT))).await?;
+        let Leased { store, lease } = store.leased(lease_time(Some(build::TIMEOUT))).await?;
         let snapshotter = store.snapshotter.clone();
         let snapshot = format!("sandkeeper-root-{}", Uuid::new_v4());
         let request = PrepareSnapshotRequest {

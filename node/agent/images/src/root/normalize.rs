@@ -44,8 +44,11 @@ pub(super) fn normalize(root: &Path, check: impl Fn() -> io::Result<()>) -> io::
             if let Some(copy) = copies.get(&inode).filter(|_| is_linked) {
                 fs::remove_file(&path)?;
                 fs::hard_link(copy, &path)?;
-            } else if sort_xattrs(&path, &mut buffer)? && is_linked {
-                copies.insert(inode, path.clone());
+            } else {
+                let was_copied = sort_xattrs(&path, &mut buffer)?;
+                if was_copied && is_linked {
+                    copies.insert(inode, path.clone());
+                }
             }
             if metadata.is_dir() {
                 directories.push(Directory { path, parent: index, newest: 0 });

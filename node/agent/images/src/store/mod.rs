@@ -14,7 +14,9 @@ use jiff::SignedDuration;
 use sandkeeper_agent_base::userns::IdMap;
 use uuid::Uuid;
 
-pub(super) use self::types::{Committed, Expected, Layer, Opened, PULLED, UnpackError, updated};
+pub(super) use self::types::{
+    Committed, Expected, Layer, Leased, Opened, UnpackError, evictable_labels, is_evictable, updated,
+};
 use self::writer::Writer;
 use super::error::ImageError;
 use super::manifest::{self, Document};
@@ -51,7 +53,7 @@ impl Store {
         /// The descriptor that a name points to.
         fn target(name) -> Option<Descriptor>;
         /// Deletes a name and its unshared content. `false`: it did not exist.
-        fn forget(name) -> bool;
+        fn remove_name(name) -> bool;
         /// The size of a blob in bytes, if it exists.
         fn size(digest) -> Option<u64>;
         /// Reads a small blob, if it exists.
@@ -64,7 +66,7 @@ impl Store {
         fn usage(chain_id) -> u64;
     }
 
-    /// The same store, with the blobs of `scope`.
+    /// A handle to this store that reads and writes the blobs of `scope`.
     pub(super) fn scoped(&self, scope: Scope) -> Self {
         match self {
             Self::Containerd(store) => Self::Containerd(containerd::Store { scope, ..store.clone() }),
@@ -72,8 +74,8 @@ impl Store {
         }
     }
 
-    /// The same store, with the blobs that the image `name` may use.
-    pub(super) fn of(&self, name: &ImageName) -> Self {
+    /// A handle to this store that sees the blobs that the image `name` may use.
+    pub(super) fn for_image(&self, name: &ImageName) -> Self {
         self.scoped(name.scope())
     }
 
@@ -97,18 +99,18 @@ impl Store {
     }
 
     /// Points a name to `target`, with these labels.
-    pub(super) async fn name(
+    pub(super) async fn set_name(
         &self,
         name: &str,
         target: &Descriptor,
         labels: HashMap<String, String>,
     ) -> Result<(), ImageError> {
         match self {
-            Self::Containerd(store) => Ok(store.name(name, target, labels).await?),
+            Self::Containerd(store) => Ok(store.set_name(name, target, labels).await?),
             Self::Local(store) => {
                 let name = name.to_owned();
                 let target = target.clone();
-                store.run(move |store| store.name(name, target, labels.contains_key(PULLED[0]))).await
+                store.run(move |store| store.set_name(name, target, is_evictable(&labels))).await
             }
         }
     }
@@ -156,7 +158,7 @@ impl Store {
     }
 
     /// Stores an index or a manifest, and protects everything that it references.
-    pub(super) async fn keep(
+    pub(super) async fn write_document(
         &self,
         document: &Document,
         digest: &str,
@@ -183,7 +185,8 @@ impl Store {
         })
     }
 
-    /// Adapts the name of a layer or of its label. Layers with other owners are kept apart.
+    /// Appends the id map to the name of a layer or of its label. Each map gives the files other owners, so it has its
+    /// own *variant* of every layer.
     pub(super) fn variant(&self, name: String) -> String {
         let (Self::Containerd(containerd::Store { ids, .. }) | Self::Local(local::Store { ids, .. })) = self;
         match ids {
@@ -195,9 +198,9 @@ impl Store {
     }
 
     /// Whether a layer is unpacked. If it is, the lease protects it and those below it from now on.
-    pub(super) async fn keep_layer(&self, chain_id: &str) -> Result<bool, ImageError> {
+    pub(super) async fn lease_layer(&self, chain_id: &str) -> Result<bool, ImageError> {
         match self {
-            Self::Containerd(store) => Ok(store.keep_layer(chain_id).await?),
+            Self::Containerd(store) => Ok(store.lease_layer(chain_id).await?),
             Self::Local(_) => self.is_unpacked(chain_id).await,
         }
     }
@@ -221,7 +224,7 @@ impl Store {
             // The key includes the blob, so an image that only claims to have this layer delays nobody.
             let key = format!("{} {}", layer.chain_id, layer.blob.digest);
             let _lock = locks.take(&key, "").await;
-            if self.keep_layer(&layer.chain_id).await? {
+            if self.lease_layer(&layer.chain_id).await? {
                 continue;
             }
             let below = if number == 0 { "" } else { &layers[number - 1].chain_id };
@@ -254,15 +257,15 @@ impl Store {
     }
 
     /// A store whose lease protects everything that it creates or finds. containerd's lease expires after `limit`.
-    pub(super) async fn leased(&self, limit: SignedDuration) -> Result<(Self, Lease), ImageError> {
+    pub(super) async fn leased(&self, limit: SignedDuration) -> Result<Leased<Self, Lease>, ImageError> {
         Ok(match self {
             Self::Containerd(store) => {
-                let (store, lease) = store.leased(limit).await?;
-                (Self::Containerd(store), Lease::Containerd(lease))
+                let Leased { store, lease } = store.leased(limit).await?;
+                Leased { store: Self::Containerd(store), lease: Lease::Containerd(lease) }
             }
             Self::Local(store) => {
                 let store = store.run(local::Store::leased).await?;
-                (Self::Local(store.clone()), Lease::Local(store))
+                Leased { store: Self::Local(store.clone()), lease: Lease::Local(store) }
             }
         })
     }

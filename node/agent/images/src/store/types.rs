@@ -1,18 +1,28 @@
 //! The values that both kinds of store exchange with their callers.
 
+use std::collections::HashMap;
+
 use containerd_api::services::images::v1::Image as Record;
 use containerd_api::types::Descriptor;
+use sandkeeper_vocabulary::{labels, nanos};
 
 use crate::error::{ContainerdFault, ImageError};
 
-/// The label of an image that was pulled for a sandbox, not by an operator, and may be evicted. containerd drops labels
-/// without a value.
-pub(crate) const PULLED: [&str; 2] = ["sandkeeper/pulled-for", "sandbox"];
+/// The labels of an image that was pulled for a sandbox, not by an operator, and may be evicted.
+pub(crate) fn evictable_labels() -> HashMap<String, String> {
+    // containerd drops labels without a value.
+    HashMap::from([(labels::PULLED_FOR.to_owned(), "sandbox".to_owned())])
+}
+
+/// Whether an image has the [`evictable_labels`].
+pub(crate) fn is_evictable(image_labels: &HashMap<String, String>) -> bool {
+    image_labels.contains_key(labels::PULLED_FOR)
+}
 
 /// When a name last changed its target, in Unix nanoseconds.
 pub(crate) fn updated(record: &Record) -> i64 {
     let time = record.updated_at.unwrap_or_default();
-    time.seconds * 1_000_000_000 + i64::from(time.nanos)
+    time.seconds * nanos::SECOND + i64::from(time.nanos)
 }
 
 /// One layer: its blob, and its expected digests when unpacked.
@@ -35,11 +45,17 @@ pub(crate) struct Expected {
     pub(crate) size: u64,
 }
 
+/// A handle to a store that protects what it creates or finds from garbage collection, until the lease ends.
+pub(crate) struct Leased<S, L> {
+    pub(crate) store: S,
+    pub(crate) lease: L,
+}
+
 /// The result of opening a blob.
 #[derive(Debug)]
 pub(crate) enum Opened<W> {
     /// It already exists, and the store's lease now protects it.
-    There,
+    Exists,
     /// Another writer has it open.
     Busy,
     /// It can be written.
@@ -58,7 +74,7 @@ pub(crate) enum Committed {
 impl<W> Opened<W> {
     pub(super) fn map<V>(self, convert: impl FnOnce(W) -> V) -> Opened<V> {
         match self {
-            Self::There => Opened::There,
+            Self::Exists => Opened::Exists,
             Self::Busy => Opened::Busy,
             Self::Writer(writer) => Opened::Writer(convert(writer)),
         }

@@ -168,7 +168,7 @@ async fn concurrent_pulls_make_containerd_unpack_a_common_layer_once() {
 async fn a_writer_succeeds_if_another_commits_its_blob_first() {
     let containerd = Containerd::new();
     let images = open(&containerd, Vec::new());
-    let (store, _lease) = images.0.store.leased(SignedDuration::from_mins(5)).await.unwrap();
+    let Leased { store, lease: _lease } = images.0.store.leased(SignedDuration::from_mins(5)).await.unwrap();
     let expected = store::Expected { digest: digest(b"abc"), size: 3 };
     let writer = async |reference| match store.writer(reference, expected.clone()).await.unwrap() {
         store::Opened::Writer(writer) => writer,

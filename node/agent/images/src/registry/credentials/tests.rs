@@ -95,13 +95,13 @@ async fn helpers_come_before_the_file() {
 async fn an_unusable_file_is_reported_without_its_secrets() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("config.json");
-    assert!(find("a.test", Some(&file)).await.unwrap_err().starts_with("cannot read"));
+    assert!(find("a.test", Some(&file)).await.unwrap_err().0.starts_with("cannot read"));
     for (text, reason) in [
         (r#"{"auths": {"a.test": "hunter2"}}"#, "line 1, column"),
         (r#"{"auths": {"a.test": {"auth": "hunter2"}}}"#, "not USER:PASSWORD"),
     ] {
         std::fs::write(&file, text).unwrap();
-        let error = find("a.test", Some(&file)).await.unwrap_err();
+        let error = find("a.test", Some(&file)).await.unwrap_err().0;
         assert!(
             error.contains(reason) && error.contains("config.json") && !error.contains("hunter2"),
             "{error}"

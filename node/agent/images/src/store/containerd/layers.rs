@@ -69,7 +69,7 @@ impl Store {
         let mounts = prepared.into_inner().mounts;
         let directory = writable_layer(&mounts);
         let request = ApplyRequest { diff: Some(layer.blob.clone()), mounts, ..ApplyRequest::default() };
-        let applied = self.client.diff().apply(request).await.map_err(unpacking)?.into_inner().applied;
+        let applied = self.client.diff().apply(request).await.map_err(unpack_error)?.into_inner().applied;
         layer.verify(&applied.unwrap_or_default().digest)?;
         if self.ids == IdMap::Shifted {
             let shifted = blocking(move || IdMap::Shifted.convert(&directory.unwrap_or_default())).await;
@@ -108,7 +108,7 @@ pub async fn prepare_snapshot(
     match snapshots.prepare(request.clone()).await {
         Ok(prepared) => Ok(prepared),
         Err(status) if is_response(&status) => snapshots.prepare(request).await,
-        unanswered => unanswered,
+        no_response => no_response,
     }
 }
 
@@ -124,6 +124,6 @@ pub fn writable_layer(mounts: &[Mount]) -> Option<PathBuf> {
     }
 }
 
-fn unpacking(status: Status) -> UnpackError {
+fn unpack_error(status: Status) -> UnpackError {
     ContainerdFault::of(UNPACK)(status).into()
 }

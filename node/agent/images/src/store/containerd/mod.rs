@@ -26,8 +26,9 @@ use uuid::Uuid;
 
 pub use self::layers::{UNPACK, prepare_snapshot, writable_layer};
 pub(crate) use self::writer::Writer;
+use super::types::Leased;
 use crate::error::ContainerdFault;
-use crate::manifest::MAX_DOCUMENT;
+use crate::manifest::MAX_DOCUMENT_BYTES;
 use crate::scope::Scope;
 
 /// Streams all containers. With a few hundred specs, a single response would exceed the message size limit.
@@ -54,7 +55,7 @@ pub(crate) struct Store {
 }
 
 /// Maps `NotFound` to `None`.
-fn found<T>(result: Result<tonic::Response<T>, Status>) -> Result<Option<T>, Status> {
+fn if_exists<T>(result: Result<tonic::Response<T>, Status>) -> Result<Option<T>, Status> {
     match result {
         Ok(response) => Ok(Some(response.into_inner())),
         Err(status) if status.code() == Code::NotFound => Ok(None),
@@ -66,7 +67,7 @@ impl Store {
     /// The descriptor that a name points to.
     pub(crate) async fn target(&self, name: &str) -> Result<Option<Descriptor>, ContainerdFault> {
         let request = GetImageRequest { name: name.to_owned() };
-        let response = found(self.client.images().get(request).await);
+        let response = if_exists(self.client.images().get(request).await);
         let response = response.map_err(ContainerdFault::of("look up an image"))?;
         Ok(response.and_then(|response| response.image).and_then(|image| image.target))
     }
@@ -80,7 +81,7 @@ impl Store {
     }
 
     /// Points the name to `target`, with these labels.
-    pub(crate) async fn name(
+    pub(crate) async fn set_name(
         &self,
         name: &str,
         target: &Descriptor,
@@ -109,9 +110,9 @@ impl Store {
     }
 
     /// Deletes a name, and waits until its unshared content is collected. `false`: it did not exist.
-    pub(crate) async fn forget(&self, name: &str) -> Result<bool, ContainerdFault> {
+    pub(crate) async fn remove_name(&self, name: &str) -> Result<bool, ContainerdFault> {
         let request = DeleteImageRequest { name: name.to_owned(), sync: true, target: None };
-        let response = found(self.client.images().delete(request).await);
+        let response = if_exists(self.client.images().delete(request).await);
         Ok(response.map_err(ContainerdFault::of("remove an image"))?.is_some())
     }
 
@@ -122,7 +123,7 @@ impl Store {
     }
 
     async fn info(&self, digest: &str) -> Result<Option<BlobInfo>, ContainerdFault> {
-        let response = found(self.client.content().info(InfoRequest { digest: digest.to_owned() }).await);
+        let response = if_exists(self.client.content().info(InfoRequest { digest: digest.to_owned() }).await);
         let response = response.map_err(ContainerdFault::of("look up a blob"))?;
         Ok(response.and_then(|response| response.info))
     }
@@ -133,14 +134,15 @@ impl Store {
             return Ok(None);
         }
         let failed = || ContainerdFault::of("read a manifest");
-        let request = ReadContentRequest { digest: digest.to_owned(), offset: 0, size: MAX_DOCUMENT as i64 };
-        let Some(mut pieces) = found(self.client.content().read(request).await).map_err(failed())? else {
+        let request =
+            ReadContentRequest { digest: digest.to_owned(), offset: 0, size: MAX_DOCUMENT_BYTES as i64 };
+        let Some(mut chunks) = if_exists(self.client.content().read(request).await).map_err(failed())? else {
             return Ok(None);
         };
         let mut document = Vec::new();
         loop {
-            match pieces.message().await {
-                Ok(Some(piece)) => document.extend_from_slice(&piece.data),
+            match chunks.message().await {
+                Ok(Some(chunk)) => document.extend_from_slice(&chunk.data),
                 Ok(None) => return Ok(Some(document)),
                 Err(status) if status.code() == Code::NotFound => return Ok(None),
                 Err(status) => return Err(failed()(status)),
@@ -179,7 +181,7 @@ impl Store {
     /// The bytes written of a partial blob. 0: none, or it is complete by now.
     pub(crate) async fn written(&self, reference: &str) -> Result<i64, ContainerdFault> {
         let request = StatusRequest { r#ref: reference.to_owned() };
-        let status = found(self.client.content().status(request).await);
+        let status = if_exists(self.client.content().status(request).await);
         let status = status.map_err(ContainerdFault::of("get the status of a blob"))?;
         Ok(status.and_then(|status| status.status).map_or(0, |status| status.offset))
     }
@@ -187,39 +189,34 @@ impl Store {
     /// Discards a partial blob.
     pub(crate) async fn abort(&self, reference: &str) -> Result<(), ContainerdFault> {
         let request = AbortRequest { r#ref: reference.to_owned() };
-        found(self.client.content().abort(request).await)
+        if_exists(self.client.content().abort(request).await)
             .map(drop)
             .map_err(ContainerdFault::of("discard a partial blob"))
     }
 
     /// A store whose lease protects everything that it creates or finds, named or not. The lease expires after `limit`,
     /// so a crashed agent leaks nothing.
-    pub(crate) async fn leased(&self, limit: SignedDuration) -> Result<(Self, Lease), ContainerdFault> {
+    pub(crate) async fn leased(&self, limit: SignedDuration) -> Result<Leased<Self, Lease>, ContainerdFault> {
         let id = format!("sandkeeper-image-{}", Uuid::new_v4());
         let expires = (Timestamp::now() + limit).strftime("%Y-%m-%dT%H:%M:%SZ").to_string();
         let labels = HashMap::from([("containerd.io/gc.expire".to_owned(), expires)]);
-        let failed = ContainerdFault::of("create a lease");
-        let client = self.client.in_lease(&id).map_err(|error| Status::internal(error.to_string()));
-        let made = match client {
-            Ok(client) => {
-                let request = CreateRequest { id: id.clone(), labels };
-                self.client.leases().create(request).await.map(|_| client)
-            }
-            Err(status) => Err(status),
-        };
-        let client = made.map_err(failed)?;
-        Ok((Self { client, lease: Some(id.clone()), ..self.clone() }, Lease { store: self.clone(), id }))
+        let failed = || ContainerdFault::of("create a lease");
+        let client =
+            self.client.in_lease(&id).map_err(|error| failed()(Status::internal(error.to_string())))?;
+        self.client.leases().create(CreateRequest { id: id.clone(), labels }).await.map_err(failed())?;
+        let store = Self { client, lease: Some(id.clone()), ..self.clone() };
+        Ok(Leased { store, lease: Lease { store: self.clone(), id } })
     }
 
     /// Whether a layer is unpacked. If it is, the lease protects it and those below it from now on.
-    pub(crate) async fn keep_layer(&self, chain_id: &str) -> Result<bool, ContainerdFault> {
+    pub(crate) async fn lease_layer(&self, chain_id: &str) -> Result<bool, ContainerdFault> {
         if !self.is_unpacked(chain_id).await? {
             return Ok(false);
         }
         let Some(id) = self.lease.clone() else { return Ok(true) };
         let r#type = format!("snapshots/{}", self.snapshotter);
         let request = AddResourceRequest { id, resource: Some(Resource { id: chain_id.to_owned(), r#type }) };
-        let response = found(self.client.leases().add_resource(request).await);
+        let response = if_exists(self.client.leases().add_resource(request).await);
         response.map_err(ContainerdFault::of("add a layer to a lease"))?;
         // It may have been collected before the lease had it.
         self.is_unpacked(chain_id).await

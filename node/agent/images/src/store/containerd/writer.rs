@@ -13,7 +13,7 @@ use crate::manifest::digest_of;
 use crate::store::types::{Committed, Expected, Opened};
 
 /// The bytes buffered per message. Each message is acknowledged before the next.
-const PIECE: usize = 1024 * 1024;
+const MESSAGE_BYTES: usize = 1024 * 1024;
 
 /// A partial blob. Written data survives a drop, and the next writer resumes it.
 pub(crate) struct Writer {
@@ -21,12 +21,12 @@ pub(crate) struct Writer {
     requests: mpsc::Sender<WriteContentRequest>,
     responses: Streaming<WriteContentResponse>,
     expected: Expected,
-    /// Hashes the data if containerd is not told the digest. It does not return that of an existing blob.
+    /// Hashes the data if the digest is not sent to containerd, which does not return that of an existing blob.
     hash: Option<Context>,
     offset: u64,
-    gathered: BytesMut,
+    buffer: BytesMut,
     /// Another writer has committed the blob, so containerd has ended the call.
-    overtaken: bool,
+    is_committed_by_other: bool,
 }
 
 fn failed() -> impl FnOnce(Status) -> ContainerdFault {
@@ -41,7 +41,7 @@ impl Writer {
         expected: Expected,
     ) -> Result<Opened<Box<Self>>, ContainerdFault> {
         // Given a digest that it has, containerd skips the data. The data is the proof that this scope may use the blob.
-        let tells_digest = !expected.digest.is_empty()
+        let sends_digest = !expected.digest.is_empty()
             && store
                 .info(&expected.digest)
                 .await?
@@ -51,7 +51,7 @@ impl Writer {
             action: WriteAction::Stat.into(),
             r#ref: reference.to_owned(),
             total: expected.size.cast_signed(),
-            expected: if tells_digest { expected.digest.clone() } else { String::new() },
+            expected: if sends_digest { expected.digest.clone() } else { String::new() },
             ..WriteContentRequest::default()
         };
         // The channel has capacity for one message.
@@ -67,9 +67,9 @@ impl Writer {
         match responded.await {
             Ok((responses, state)) => {
                 // Without a digest, existing data may belong to another blob.
-                let hash = (!tells_digest).then(|| Context::new(&SHA256));
+                let hash = (!sends_digest).then(|| Context::new(&SHA256));
                 let offset = if hash.is_some() { 0 } else { state.offset.unsigned_abs() };
-                let gathered = BytesMut::new();
+                let buffer = BytesMut::new();
                 Ok(Opened::Writer(Box::new(Self {
                     store: store.clone(),
                     requests,
@@ -77,12 +77,12 @@ impl Writer {
                     expected,
                     hash,
                     offset,
-                    gathered,
-                    overtaken: false,
+                    buffer,
+                    is_committed_by_other: false,
                 })))
             }
             Err(status) if status.code() == Code::AlreadyExists => {
-                Ok(if store.size(&expected.digest).await?.is_some() { Opened::There } else { Opened::Busy })
+                Ok(if store.size(&expected.digest).await?.is_some() { Opened::Exists } else { Opened::Busy })
             }
             Err(status) if status.code() == Code::Unavailable && status.message().contains("locked") => {
                 Ok(Opened::Busy)
@@ -93,14 +93,14 @@ impl Writer {
 
     /// The bytes written so far.
     pub(crate) fn offset(&self) -> u64 {
-        self.offset + self.gathered.len() as u64
+        self.offset + self.buffer.len() as u64
     }
 
     /// Restarts at offset 0, overwriting existing data.
     pub(crate) fn restart(&mut self) {
         // A write at offset 0 makes containerd truncate the blob.
         self.offset = 0;
-        self.gathered.clear();
+        self.buffer.clear();
         self.hash = self.hash.take().map(|_| Context::new(&SHA256));
     }
 
@@ -109,9 +109,9 @@ impl Writer {
         if let Some(hash) = &mut self.hash {
             hash.update(bytes);
         }
-        for part in bytes.chunks(PIECE) {
-            self.gathered.extend_from_slice(part);
-            if self.gathered.len() >= PIECE {
+        for part in bytes.chunks(MESSAGE_BYTES) {
+            self.buffer.extend_from_slice(part);
+            if self.buffer.len() >= MESSAGE_BYTES {
                 self.flush().await?;
             }
         }
@@ -120,14 +120,14 @@ impl Writer {
 
     /// Sends the buffered bytes, so that the next writer can resume after them.
     pub(crate) async fn flush(&mut self) -> Result<(), ContainerdFault> {
-        if self.gathered.is_empty() {
+        if self.buffer.is_empty() {
             return Ok(());
         }
-        let data = self.gathered.split().freeze();
+        let data = self.buffer.split().freeze();
         let length = data.len() as u64;
-        match self.ask(WriteAction::Write, data).await {
+        match self.exchange(WriteAction::Write, data).await {
             Ok(_) => {}
-            Err(status) if status.code() == Code::AlreadyExists => self.overtaken = true,
+            Err(status) if status.code() == Code::AlreadyExists => self.is_committed_by_other = true,
             Err(status) => return Err(failed()(status)),
         }
         self.offset += length;
@@ -138,17 +138,19 @@ impl Writer {
     pub(crate) async fn commit(mut self) -> Result<Committed, ContainerdFault> {
         self.flush().await?;
         let computed = self.hash.clone().map(digest_of);
-        if let Some(digest) =
-            computed.as_deref().filter(|digest| !["", *digest].contains(&&*self.expected.digest))
+        if let Some(digest) = &computed
+            && !self.expected.digest.is_empty()
+            && *digest != self.expected.digest
         {
             return Ok(Committed::Mismatch(format!("it has the digest {digest}")));
         }
-        match self.ask(WriteAction::Commit, Bytes::new()).await {
+        match self.exchange(WriteAction::Commit, Bytes::new()).await {
             Ok(response) => Ok(Committed::As(response.digest)),
             // Another writer committed it first.
             Err(status) if status.code() == Code::AlreadyExists => {
                 let digest = computed.unwrap_or(self.expected.digest);
                 if self.store.size(&digest).await?.is_none() {
+                    // The blob is in another scope. Only data that was hashed here proves that this one may use it.
                     if self.hash.is_none() {
                         return Ok(Committed::Mismatch("containerd did not verify it".to_owned()));
                     }
@@ -163,8 +165,8 @@ impl Writer {
         }
     }
 
-    async fn ask(&mut self, action: WriteAction, data: Bytes) -> Result<WriteContentResponse, Status> {
-        if self.overtaken {
+    async fn exchange(&mut self, action: WriteAction, data: Bytes) -> Result<WriteContentResponse, Status> {
+        if self.is_committed_by_other {
             return Err(Status::already_exists("another writer has committed the blob"));
         }
         let request = WriteContentRequest {

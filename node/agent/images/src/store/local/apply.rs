@@ -26,7 +26,7 @@ use sandkeeper_builder::exact::{self, ATTRIBUTE, Content, MARK, MAX_HOLE_BYTES};
 use tar::{Entry, EntryType};
 
 use self::headers::{Extensions, Headers};
-use super::found;
+use super::if_exists;
 
 const WHITEOUT: &[u8] = b".wh.";
 const OPAQUE: &str = ".wh..wh..opq";
@@ -49,14 +49,31 @@ pub(crate) struct Limits<'a> {
     pub(crate) check: &'a dyn Fn(u64) -> io::Result<()>,
 }
 
-/// Applies all of `tar` below `root`, and returns the unpacked size. An error comes with the words that name its entry.
+/// Why a tar stream cannot be applied.
+#[derive(Debug)]
+pub(crate) struct ApplyError {
+    /// The path of the entry that has failed, escaped and shortened.
+    pub(crate) entry: Option<String>,
+    pub(crate) error: io::Error,
+}
+
+impl From<ApplyError> for io::Error {
+    fn from(ApplyError { entry, error }: ApplyError) -> Self {
+        match entry {
+            Some(path) => Self::new(error.kind(), format!("entry {path}: {error}")),
+            None => error,
+        }
+    }
+}
+
+/// Applies all of `tar` below `root`, and returns the unpacked size.
 pub(crate) fn apply(
     tar: &mut dyn Read,
     root: &File,
     ids: IdMap,
     limits: &Limits<'_>,
-) -> Result<u64, (String, io::Error)> {
-    let unnamed = |error| (String::new(), error);
+) -> Result<u64, ApplyError> {
+    let unnamed = |error| ApplyError { entry: None, error };
     let headers = Headers::new();
     let mut layer = Applier {
         root,
@@ -80,25 +97,18 @@ pub(crate) fn apply(
             if has_parent && limits.content != Content::Layer {
                 return Err(io::Error::other("its path contains `..`"));
             }
-            layer.entry(&path, &mut entry, extensions)?;
+            layer.apply_entry(&path, &mut entry, extensions)?;
             layer.copy(&mut entry, &mut io::sink())
         });
         applied.map_err(|error| {
-            (format!(", entry {:.200}", path.to_string_lossy().escape_debug().to_string()), error)
+            let escaped = path.to_string_lossy().escape_debug().to_string();
+            ApplyError { entry: Some(format!("{escaped:.200}")), error }
         })?;
     }
     drop(archive);
     // The digest covers the padding after the last entry.
     layer.copy(tar, &mut io::sink()).map_err(unnamed)?;
     Ok(layer.bytes)
-}
-
-/// Puts the words that name an entry into an error of [`apply`].
-pub(crate) fn with_entry((entry, error): (String, io::Error)) -> io::Error {
-    match entry.trim_start_matches([',', ' ']) {
-        "" => error,
-        entry => io::Error::new(error.kind(), format!("{entry}: {error}")),
-    }
 }
 
 /// An open directory below the root.
@@ -126,14 +136,14 @@ struct Applier<'a> {
 }
 
 impl Applier<'_> {
-    fn entry(
+    fn apply_entry(
         &mut self,
         path: &Path,
         entry: &mut Entry<'_, impl Read>,
         extensions: &Extensions,
     ) -> io::Result<()> {
         self.charge(ENTRY_BYTES)?;
-        let (Some(parent), Some(name)) = (path.parent(), path.file_name()) else {
+        let Some((parent, name)) = path.parent().zip(path.file_name()) else {
             // Only a commit changes the root directory.
             if self.is_exact(extensions) && entry.header().entry_type().is_dir() {
                 return self.set_attributes(&self.open(path)?.path().join("."), entry.header(), extensions);
@@ -165,6 +175,7 @@ impl Applier<'_> {
                 self.create(&directory.path().join(name), entry, extensions)?;
             }
         }
+        // Adding or removing an entry must not change the time of its directory.
         set_time(
             &directory.path().join("."),
             Timespec { tv_sec: before.mtime(), tv_nsec: before.mtime_nsec() },
@@ -304,16 +315,16 @@ impl Applier<'_> {
 
     /// Removes what lower layers have at and below `top`.
     fn remove_lower(&mut self, top: &Path, keep_top: bool) -> io::Result<()> {
-        let mut left = if keep_top { self.children(top)? } else { vec![top.to_owned()] };
-        while let Some(path) = left.pop() {
+        let mut pending = if keep_top { self.children(top)? } else { vec![top.to_owned()] };
+        while let Some(path) = pending.pop() {
             self.charge(ENTRY_BYTES)?;
-            let (Some(parent), Some(name)) = (path.parent(), path.file_name()) else { continue };
+            let Some((parent, name)) = path.parent().zip(path.file_name()) else { continue };
             let directory = self.open(parent)?;
             let target = directory.path().join(name);
             if !self.created.contains(&self.hasher.hash_one(&path)) {
                 remove(&target)?;
             } else if fs::symlink_metadata(target).is_ok_and(|own| own.is_dir()) {
-                left.extend(self.children(&path)?);
+                pending.extend(self.children(&path)?);
             }
         }
         Ok(())
@@ -340,13 +351,13 @@ impl Applier<'_> {
             .map(Directory)
     }
 
-    /// The same path without links and `..`.
+    /// Resolves the links and `..` in a path, without leaving the root.
     fn resolve(&self, path: &Path) -> io::Result<PathBuf> {
         let names = |path: &Path| path.iter().rev().map(OsStr::to_owned).collect::<Vec<_>>();
         let mut resolved = PathBuf::from("/");
-        let mut left = names(path);
+        let mut pending = names(path);
         let mut links = 0;
-        while let Some(name) = left.pop() {
+        while let Some(name) = pending.pop() {
             if matches!(name.as_bytes(), b"/" | b"." | b"..") {
                 resolved = clean(&resolved.join(name));
                 continue;
@@ -356,7 +367,7 @@ impl Applier<'_> {
                 Ok(_) if links == MAX_LINKS => return Err(Errno::LOOP.into()),
                 Ok(link) => {
                     links += 1;
-                    left.extend(names(&link));
+                    pending.extend(names(&link));
                 }
                 Err(error) if error.kind() == ErrorKind::InvalidInput => resolved.push(name),
                 Err(error) => return Err(error),
@@ -367,10 +378,11 @@ impl Applier<'_> {
 
     /// Opens a directory, and creates it and its parents if they are missing, also behind dangling links.
     fn create_directories(&mut self, path: &Path) -> io::Result<Directory> {
+        // Each path needs the one after it, which is its parent or the target of its link.
         let mut missing = vec![path.to_owned()];
         let mut links = 0;
         while let Some(path) = missing.last().cloned() {
-            if let Some(directory) = found(self.open(&path))? {
+            if let Some(directory) = if_exists(self.open(&path))? {
                 missing.pop();
                 if missing.is_empty() {
                     return Ok(directory);
@@ -378,12 +390,13 @@ impl Applier<'_> {
                 continue;
             }
             let (parent, name) = path.parent().zip(path.file_name()).ok_or(ErrorKind::NotFound)?;
-            let Some(directory) = found(self.open(parent))? else {
+            let Some(directory) = if_exists(self.open(parent))? else {
                 missing.push(parent.to_owned());
                 continue;
             };
             let target = directory.path().join(name);
-            match found(fs::read_link(&target))? {
+            // The parent exists, so the name is either a dangling link or missing.
+            match if_exists(fs::read_link(&target))? {
                 Some(_) if links == MAX_LINKS => break,
                 Some(link) => {
                     links += 1;
@@ -459,7 +472,7 @@ fn set_time(path: &Path, time: Timespec) -> io::Result<()> {
 }
 
 fn remove(path: &Path) -> io::Result<()> {
-    match found(fs::symlink_metadata(path))? {
+    match if_exists(fs::symlink_metadata(path))? {
         Some(old) if old.is_dir() => fs::remove_dir_all(path),
         Some(_) => fs::remove_file(path),
         None => Ok(()),

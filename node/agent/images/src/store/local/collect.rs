@@ -12,7 +12,7 @@ use sandkeeper_agent_base::files;
 use uuid::Uuid;
 
 use super::names::Named;
-use super::{BLOBS, LAYERS, PARTIAL, Store, TMP, found, is_at};
+use super::{BLOBS, LAYERS, PARTIAL, Store, TMP, if_exists, is_at};
 use crate::KEPT_FOR;
 
 impl Store {
@@ -37,7 +37,7 @@ impl Store {
             }
         }
         for path in entries {
-            found(File::open(path).and_then(|entry| entry.set_modified(SystemTime::UNIX_EPOCH)))?;
+            if_exists(File::open(path).and_then(|entry| entry.set_modified(SystemTime::UNIX_EPOCH)))?;
         }
         Ok(())
     }
@@ -57,7 +57,7 @@ impl Store {
 
     /// Removes everything that is unused, including what a killed process was unpacking.
     pub(crate) fn collect(&self) -> io::Result<()> {
-        let Some(lock) = found(self.lock())? else { return Ok(()) };
+        let Some(lock) = if_exists(self.lock())? else { return Ok(()) };
         let mut named = HashSet::new();
         for name in self.all_names()? {
             named.extend(name.blobs.iter().map(|digest| self.path(BLOBS, digest)));
@@ -90,7 +90,9 @@ impl Store {
         let mut needed = HashSet::new();
         for (below, path) in layers {
             // The extension is the layer's variant.
-            if needed.contains(&path) || named.contains(&path.with_extension("")) || !self.discard(&path)? {
+            let is_needed = needed.contains(&path) || named.contains(&path.with_extension(""));
+            let was_discarded = if is_needed { false } else { self.discard(&path)? };
+            if !was_discarded {
                 needed.extend(below);
             }
         }
@@ -111,7 +113,7 @@ impl Store {
 
 /// Locks an entry exclusively. `None`: it is in use, or gone.
 pub(super) fn lock_unused(path: &Path) -> io::Result<Option<File>> {
-    let Some(file) = found(File::open(path))? else { return Ok(None) };
+    let Some(file) = if_exists(File::open(path))? else { return Ok(None) };
     match file.try_lock() {
         Ok(()) => Ok(is_at(&file, path)?.then_some(file)),
         Err(TryLockError::WouldBlock) => Ok(None),

@@ -25,7 +25,8 @@ use serde::{Deserialize, Serialize};
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
-use super::apply::{Limits, apply, with_entry};
+use super::apply::ApplyError;
+use super::apply::{Limits, apply};
 use super::collect::lock_unused;
 use super::read_ahead::ReadAhead;
 use super::{EMPTY, LAYERS, Store, TMP, file_name, lock_shared};
@@ -36,7 +37,7 @@ const RECORD: &str = "layer.json";
 const FILES: &str = "fs";
 /// A layer may unpack to this many times its size, plus [`EXPANSION_ALLOWANCE`]. Ordinary layers reach about 3.
 const MAX_EXPANSION: u64 = 100;
-/// Leaves room for preallocated files, such as those of a database.
+/// Allows for preallocated files, such as those of a database.
 const EXPANSION_ALLOWANCE: u64 = 4 << 30;
 /// The pause between two syncs while a layer is unpacked.
 const SYNC_PAUSE: Duration = Duration::from_millis(100);
@@ -126,7 +127,7 @@ pub fn unpack_into(
     check: &dyn Fn(u64) -> io::Result<()>,
 ) -> io::Result<()> {
     let limits = Limits { bytes: max_unpacked(&blob)?, content: Content::Layer, check };
-    apply(&mut decompress(blob)?, &overlay.open_detached()?, ids, &limits).map(drop).map_err(with_entry)
+    apply(&mut decompress(blob)?, &overlay.open_detached()?, ids, &limits).map(drop).map_err(io::Error::from)
 }
 
 /// Unpacks the untrusted archive of a container engine's data into the directory `top`, within the limits of a layer.
@@ -138,7 +139,7 @@ pub fn unpack_nested(
     check: &dyn Fn(u64) -> io::Result<()>,
 ) -> io::Result<()> {
     let limits = Limits { bytes: max_unpacked(&archive)?, content: Content::Nested, check };
-    apply(&mut decompress(archive)?, top, ids, &limits).map(drop).map_err(with_entry)
+    apply(&mut decompress(archive)?, top, ids, &limits).map(drop).map_err(io::Error::from)
 }
 
 fn max_unpacked(blob: &File) -> io::Result<u64> {
@@ -147,7 +148,7 @@ fn max_unpacked(blob: &File) -> io::Result<u64> {
 
 impl Store {
     pub(crate) fn is_unpacked(&self, chain_id: &str) -> io::Result<bool> {
-        self.find(self.path(LAYERS, chain_id))
+        self.protect(self.path(LAYERS, chain_id))
     }
 
     pub(crate) fn usage(&self, chain_id: &str) -> io::Result<u64> {
@@ -237,6 +238,7 @@ impl Store {
             }
         };
         let limits = Limits { bytes, content: Content::Layer, check: &check };
+        // One thread decompresses, a second one hashes, and this one writes the files.
         let pipeline = || {
             thread::scope(|threads| {
                 let mut tar = Digesting::like(&layer.diff_id, ReadAhead::new(threads, decompress(blob)?)?);
@@ -249,11 +251,14 @@ impl Store {
         let (applied, digest) = while_syncing(dir, pipeline).map_err(fault)?;
         match applied {
             Ok(bytes) => layer.verify(&digest).map(|()| bytes),
-            Err((_, error)) if is_of_host(&error) => Err(fault(error)),
-            Err((entry, error)) => Err(UnpackError::Corrupt(format!(
-                "cannot unpack layer {}{entry}: {error}",
-                layer.blob.digest
-            ))),
+            Err(ApplyError { error, .. }) if is_host_fault(&error) => Err(fault(error)),
+            Err(ApplyError { entry, error }) => {
+                let entry = entry.map(|path| format!(", entry {path}")).unwrap_or_default();
+                Err(UnpackError::Corrupt(format!(
+                    "cannot unpack layer {}{entry}: {error}",
+                    layer.blob.digest
+                )))
+            }
         }
     }
 
@@ -268,12 +273,13 @@ impl Store {
             .and_then(|()| files::remove(&dir.join("work")))
             .map_err(|fault| fault.source)?;
         rustix::fs::syncfs(File::open(dir)?)?;
-        let (_lock, path) = (self.lock()?, self.path(LAYERS, &layer.chain_id));
+        let _lock = self.lock()?;
+        let path = self.path(LAYERS, &layer.chain_id);
         // Another process may have unpacked the same layer.
         if !path.exists() {
             fs::rename(dir, &path)?;
         }
-        self.find(path).map(drop)
+        self.protect(path).map(drop)
     }
 }
 
@@ -308,9 +314,9 @@ fn decompress(blob: File) -> io::Result<Box<dyn Read + Send>> {
 }
 
 /// Whether another host could unpack the layer.
-fn is_of_host(error: &io::Error) -> bool {
-    let of_host =
+fn is_host_fault(error: &io::Error) -> bool {
+    let host_faults =
         [Errno::IO, Errno::DQUOT, Errno::ROFS, Errno::NOMEM, Errno::MFILE, Errno::NFILE, Errno::UCLEAN];
     matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::Unsupported)
-        || Errno::from_io_error(error).is_some_and(|errno| of_host.contains(&errno))
+        || Errno::from_io_error(error).is_some_and(|errno| host_faults.contains(&errno))
 }

@@ -35,11 +35,11 @@ use sandkeeper_async::blocking;
 use sandkeeper_volumes::Reserve;
 use sandkeeper_volumes::disk_space::{INODES_LEFT, Level, MIB, Space};
 
-pub(crate) use self::apply::{Limits, apply, with_entry};
+pub(crate) use self::apply::{Limits, apply};
 pub use self::layers::{Layers, unpack_into, unpack_nested};
 pub(crate) use self::writer::Writer;
 use crate::error::ImageError;
-use crate::manifest::{self, MAX_DOCUMENT};
+use crate::manifest::{self, MAX_DOCUMENT_BYTES};
 use crate::scope::Scope;
 
 const NAMES: &str = "names";
@@ -100,7 +100,7 @@ impl Store {
 
     /// The paths of all entries of a kind.
     fn list(&self, kind: &str) -> io::Result<Vec<PathBuf>> {
-        found(fs::read_dir(self.dir.join(kind)))?
+        if_exists(fs::read_dir(self.dir.join(kind)))?
             .into_iter()
             .flatten()
             .map(|entry| Ok(entry?.path()))
@@ -121,10 +121,12 @@ impl Store {
         Ok(Self { held: Some(Arc::default()), ..self.clone() })
     }
 
-    /// Whether an entry exists. If it does, the lease protects it from now on.
-    fn find(&self, path: PathBuf) -> io::Result<bool> {
+    /// Adds an entry to the lease, if the store has one. Returns whether the entry exists.
+    fn protect(&self, path: PathBuf) -> io::Result<bool> {
         let Some(held) = &self.held else { return path.try_exists() };
-        Ok(lock_shared(&path)?.map(|file| held.lock().insert(path, file)).is_some())
+        let Some(file) = lock_shared(&path)? else { return Ok(false) };
+        held.lock().insert(path, file);
+        Ok(true)
     }
 
     /// Excludes garbage collections and changes of names until the file is closed.
@@ -136,14 +138,14 @@ impl Store {
 
     pub(super) fn size(&self, digest: &str) -> io::Result<Option<u64>> {
         let path = self.blob_path(digest);
-        self.find(path.clone())?;
-        Ok(found(fs::metadata(path))?.map(|blob| blob.len()))
+        self.protect(path.clone())?;
+        Ok(if_exists(fs::metadata(path))?.map(|blob| blob.len()))
     }
 
     pub(crate) fn document(&self, digest: &str) -> io::Result<Option<Vec<u8>>> {
-        let Some(file) = found(File::open(self.blob_path(digest)))? else { return Ok(None) };
+        let Some(file) = if_exists(File::open(self.blob_path(digest)))? else { return Ok(None) };
         let mut bytes = Vec::new();
-        file.take(MAX_DOCUMENT as u64).read_to_end(&mut bytes)?;
+        file.take(MAX_DOCUMENT_BYTES as u64).read_to_end(&mut bytes)?;
         Ok(Some(bytes))
     }
 
@@ -178,7 +180,7 @@ fn file_name(key: &str) -> String {
 }
 
 /// Maps `NotFound` to `None`.
-fn found<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+fn if_exists<T>(result: io::Result<T>) -> io::Result<Option<T>> {
     match result {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
         result => result.map(Some),
@@ -187,12 +189,12 @@ fn found<T>(result: io::Result<T>) -> io::Result<Option<T>> {
 
 /// Protects an entry until the file is closed. `None`: it does not exist.
 fn lock_shared(path: &Path) -> io::Result<Option<File>> {
-    let Some(file) = found(File::open(path))? else { return Ok(None) };
+    let Some(file) = if_exists(File::open(path))? else { return Ok(None) };
     file.lock_shared()?;
     Ok(is_at(&file, path)?.then_some(file))
 }
 
 /// Whether a file still has this name. The previous holder of its lock may have moved it.
 fn is_at(file: &File, path: &Path) -> io::Result<bool> {
-    Ok(found(fs::metadata(path))?.map(|named| named.ino()) == Some(file.metadata()?.ino()))
+    Ok(if_exists(fs::metadata(path))?.map(|named| named.ino()) == Some(file.metadata()?.ino()))
 }

@@ -1,6 +1,6 @@
 //! The names of images.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, HashMap};
 use std::time::{Duration, SystemTime};
 use std::{fs, io};
 
@@ -8,11 +8,12 @@ use containerd_api::services::images::v1::Image as Record;
 use containerd_api::types::Descriptor;
 use sandkeeper_agent_base::files::Durability;
 use sandkeeper_agent_shim::{read_record, write_record};
+use sandkeeper_system::unix_time;
 use serde::{Deserialize, Serialize};
 
-use super::{NAMES, Store, found};
+use super::{NAMES, Store, if_exists};
 use crate::manifest::{self, Document};
-use crate::store::types::PULLED;
+use crate::store::types::evictable_labels;
 
 /// The file of a name.
 #[derive(Debug, Serialize, Deserialize)]
@@ -37,7 +38,7 @@ impl From<Named> for Record {
         Self {
             name,
             target: Some(Descriptor { media_type, digest, size, ..Descriptor::default() }),
-            labels: evictable.then(|| PULLED.map(str::to_owned).into()).into_iter().collect(),
+            labels: if evictable { evictable_labels() } else { HashMap::new() },
             updated_at: Some((SystemTime::UNIX_EPOCH + Duration::from_nanos(updated)).into()),
             ..Self::default()
         }
@@ -57,7 +58,7 @@ impl Store {
 
     /// When a name was last added, changed or removed.
     pub(crate) fn names_changed(&self) -> io::Result<Option<SystemTime>> {
-        found(fs::metadata(self.dir.join(NAMES)).and_then(|names| names.modified()))
+        if_exists(fs::metadata(self.dir.join(NAMES)).and_then(|names| names.modified()))
     }
 
     pub(crate) fn target(&self, name: &str) -> io::Result<Option<Descriptor>> {
@@ -69,22 +70,23 @@ impl Store {
         Ok(self.all_names()?.into_iter().filter(is_wanted).map(Record::from).collect())
     }
 
-    pub(crate) fn name(&self, name: String, target: Descriptor, evictable: bool) -> io::Result<()> {
-        let (_lock, path) = (self.lock()?, self.name_path(&name));
+    pub(crate) fn set_name(&self, name: String, target: Descriptor, evictable: bool) -> io::Result<()> {
+        let _lock = self.lock()?;
+        let path = self.name_path(&name);
         // An image that an operator installed stays unevictable, even if a sandbox pulls it too.
         let evictable = evictable && read_record::<Named>(&path)?.is_none_or(|before| before.evictable);
         let Descriptor { media_type, digest, size, .. } = target;
         let (blobs, layers) = self.references(&digest)?;
-        let updated = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_nanos() as u64;
+        let updated = unix_time::now().as_nanos() as u64;
         let named = Named { version: 1, name, media_type, digest, size, evictable, updated, blobs, layers };
         write_record(&path, &named, Durability::Durable).map_err(|fault| fault.source)
     }
 
-    pub(crate) fn forget(&self, name: &str) -> io::Result<bool> {
+    pub(crate) fn remove_name(&self, name: &str) -> io::Result<bool> {
         let path = self.name_path(name);
         // A damaged name can be removed too.
         let record = read_record::<Named>(&path).ok().flatten();
-        let existed = found(fs::remove_file(path))?.is_some();
+        let existed = if_exists(fs::remove_file(path))?.is_some();
         if let Some(record) = record {
             self.backdate(&record)?;
         }
@@ -96,8 +98,8 @@ impl Store {
     fn references(&self, digest: &str) -> io::Result<(BTreeSet<String>, BTreeSet<String>)> {
         let mut blobs = BTreeSet::new();
         let mut layers = BTreeSet::new();
-        let mut left = vec![digest.to_owned()];
-        while let Some(digest) = left.pop() {
+        let mut pending = vec![digest.to_owned()];
+        while let Some(digest) = pending.pop() {
             if blobs.contains(&digest) {
                 continue;
             }
@@ -105,7 +107,7 @@ impl Store {
             blobs.insert(digest);
             match Document::parse(&bytes) {
                 Ok(Document::Index(index)) => {
-                    left.extend(index.manifests().iter().map(|entry| entry.digest().to_string()));
+                    pending.extend(index.manifests().iter().map(|entry| entry.digest().to_string()));
                 }
                 Ok(Document::Manifest(image)) => {
                     let config = self.document(image.config().digest().as_ref())?;
@@ -146,7 +148,7 @@ mod tests {
             "updated": 0, "blobs": ["sha256:a"], "layers": ["sha256:a"],
         });
         fs::write(store.name_path("app"), record.to_string()).unwrap();
-        assert!(store.forget("app").unwrap());
+        assert!(store.remove_name("app").unwrap());
         for kind in [BLOBS, LAYERS] {
             assert_eq!(store.list(kind).unwrap(), [store.path(kind, "sha256:b")]);
         }

@@ -5,9 +5,9 @@ use std::sync::mpsc::{Receiver, sync_channel};
 use std::thread::Scope;
 
 /// The allocator is slow to reuse larger buffers that another thread has freed.
-const CHUNK: usize = 64 * 1024;
+const CHUNK_BYTES: usize = 64 * 1024;
 /// The most chunks that wait for the reader.
-const AHEAD: usize = 64;
+const MAX_QUEUED_CHUNKS: usize = 64;
 
 /// The thread ends at the end of the input, or one chunk after this is dropped.
 pub(super) struct ReadAhead {
@@ -17,12 +17,12 @@ pub(super) struct ReadAhead {
 
 impl ReadAhead {
     pub(super) fn new<'a>(threads: &'a Scope<'a, '_>, mut input: impl Read + Send + 'a) -> io::Result<Self> {
-        let (sender, chunks) = sync_channel(AHEAD);
+        let (sender, chunks) = sync_channel(MAX_QUEUED_CHUNKS);
         std::thread::Builder::new().spawn_scoped(threads, move || {
             loop {
-                let mut chunk = Vec::with_capacity(CHUNK);
-                let read = input.by_ref().take(CHUNK as u64).read_to_end(&mut chunk);
-                let is_last = !matches!(read, Ok(CHUNK));
+                let mut chunk = Vec::with_capacity(CHUNK_BYTES);
+                let read = input.by_ref().take(CHUNK_BYTES as u64).read_to_end(&mut chunk);
+                let is_last = !matches!(read, Ok(CHUNK_BYTES));
                 if sender.send(read.map(|_| chunk)).is_err() || is_last {
                     return;
                 }

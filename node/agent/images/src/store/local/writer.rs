@@ -6,13 +6,13 @@ use std::os::unix::fs::FileExt as _;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use super::{PARTIAL, Store, found, is_at};
+use super::{PARTIAL, Store, if_exists, is_at};
 use crate::error::ImageError;
 use crate::manifest::Digesting;
 use crate::store::types::{Committed, Expected, Opened};
 
 /// The bytes that are buffered for one write.
-const PIECE: usize = 1024 * 1024;
+const BUFFER_BYTES: usize = 1024 * 1024;
 
 /// A partial blob, which is locked against other writers.
 #[derive(Debug)]
@@ -29,7 +29,7 @@ pub(crate) struct Writer {
 
 impl Store {
     pub(crate) fn written(&self, reference: &str) -> io::Result<i64> {
-        Ok(found(fs::metadata(self.path(PARTIAL, reference)))?.map_or(0, |blob| blob.len().cast_signed()))
+        Ok(if_exists(fs::metadata(self.path(PARTIAL, reference)))?.map_or(0, |blob| blob.len().cast_signed()))
     }
 }
 
@@ -42,10 +42,12 @@ impl Writer {
         let path = store.path(PARTIAL, reference);
         let open = move |store: &Store| {
             if store.size(&expected.digest)?.is_some() {
-                return Ok(Opened::There);
+                return Ok(Opened::Exists);
             }
+            // The file is not truncated, because it may hold the data of an earlier attempt.
             let file = File::options().read(true).write(true).create(true).truncate(false).open(&path)?;
             match file.try_lock() {
+                // Between the open and the lock, another writer may have committed or discarded this file.
                 Ok(()) if is_at(&file, &path)? => {}
                 Ok(()) | Err(TryLockError::WouldBlock) => return Ok(Opened::Busy),
                 Err(TryLockError::Error(error)) => return Err(error),
@@ -76,7 +78,7 @@ impl Writer {
 
     pub(crate) async fn write(&mut self, bytes: &[u8]) -> Result<(), ImageError> {
         self.buffer.extend_from_slice(bytes);
-        if self.buffer.len() >= PIECE { self.flush().await } else { Ok(()) }
+        if self.buffer.len() >= BUFFER_BYTES { self.flush().await } else { Ok(()) }
     }
 
     pub(crate) async fn flush(&mut self) -> Result<(), ImageError> {
@@ -92,7 +94,7 @@ impl Writer {
         };
         let write = move |store: &Store| {
             // Small blobs are manifests, which a pull needs in order to evict other images.
-            if end >= PIECE as u64
+            if end >= BUFFER_BYTES as u64
                 && let Err(full) = store.check_space(end - offset)
             {
                 return fs::remove_file(path).and(Err(full));
@@ -119,20 +121,23 @@ impl Writer {
                 hash.finish()
             } else {
                 let mut content =
-                    Digesting::like(&expected.digest, io::BufReader::with_capacity(PIECE, &*file));
+                    Digesting::like(&expected.digest, io::BufReader::with_capacity(BUFFER_BYTES, &*file));
                 io::copy(&mut content, &mut io::sink())?;
                 content.finish()
             };
-            if ![0, size].contains(&expected.size) || !["", &digest].contains(&expected.digest.as_str()) {
+            let has_wrong_size = expected.size != 0 && expected.size != size;
+            let has_wrong_digest = !expected.digest.is_empty() && expected.digest != digest;
+            if has_wrong_size || has_wrong_digest {
                 fs::remove_file(path)?;
                 return Ok(Committed::Mismatch(format!("it has {size} bytes and the digest {digest}")));
             }
             file.sync_all()?;
-            let (_lock, blob) = (store.lock()?, store.blob_path(&digest));
+            let _lock = store.lock()?;
+            let blob = store.blob_path(&digest);
             // Replacing a blob would void the locks on it.
             if blob.exists() { fs::remove_file(path) } else { fs::rename(path, &blob) }?;
             file.unlock()?;
-            store.find(blob)?;
+            store.protect(blob)?;
             Ok(Committed::As(digest))
         };
         store.run(commit).await

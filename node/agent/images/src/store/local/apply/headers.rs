@@ -6,7 +6,7 @@ use std::io::{self, Read};
 
 use tar::Header;
 
-const BLOCK: usize = 512;
+const BLOCK_BYTES: usize = 512;
 /// The most bytes of headers before one entry.
 const MAX_HEADER_BYTES: usize = 1 << 20;
 
@@ -35,15 +35,15 @@ impl Headers {
 
 fn extensions(bytes: &[u8]) -> Option<Extensions> {
     // The previous entry's padding comes first.
-    let mut rest = &bytes[bytes.len() % BLOCK..];
+    let mut rest = &bytes[bytes.len() % BLOCK_BYTES..];
     let mut records = loop {
-        let (header, content) = rest.split_at_checked(BLOCK)?;
+        let (header, content) = rest.split_at_checked(BLOCK_BYTES)?;
         let header = Header::from_byte_slice(header);
         let size = usize::try_from(header.entry_size().ok()?).ok()?;
         if header.entry_type().is_pax_local_extensions() {
             break content.get(..size)?;
         }
-        rest = content.get(size.checked_next_multiple_of(BLOCK)?..)?;
+        rest = content.get(size.checked_next_multiple_of(BLOCK_BYTES)?..)?;
     };
     // A record is "LENGTH KEY=VALUE\n".
     let next = || {
@@ -74,14 +74,15 @@ impl Read for Watched<'_> {
                 return Err(io::Error::other("the headers of an entry exceed 1 MiB"));
             }
             Some(headers) => {
+                // The archive ends without the padding of its last entry, so that is supplied.
                 if count == 0 && headers.is_empty() {
-                    count = buffer.len().min((BLOCK - self.in_block) % BLOCK);
+                    count = buffer.len().min((BLOCK_BYTES - self.in_block) % BLOCK_BYTES);
                     buffer[..count].fill(0);
                 }
                 headers.extend_from_slice(&buffer[..count]);
             }
         }
-        self.in_block = (self.in_block + count) % BLOCK;
+        self.in_block = (self.in_block + count) % BLOCK_BYTES;
         Ok(count)
     }
 }

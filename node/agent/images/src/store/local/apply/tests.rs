@@ -27,7 +27,7 @@ fn tar(entries: &[(EntryType, &str, &str)]) -> Vec<u8> {
 fn apply_to(root: &Path, tar: &[u8]) -> Result<u64, String> {
     let limits = Limits { content: Content::Layer, bytes: 1 << 20, check: &|_| Ok(()) };
     let applied = apply(&mut &*tar, &File::open(root).unwrap(), IdMap::Identity, &limits);
-    applied.map_err(|(entry, error)| format!("{entry}: {error}"))
+    applied.map_err(|error| io::Error::from(error).to_string())
 }
 
 fn names(dir: &Path) -> Vec<String> {
@@ -143,7 +143,8 @@ fn the_disk_is_checked_before_a_link_can_copy_a_file() {
         bytes: 1 << 20,
         check: &|bytes| if bytes < 1 << 30 { Ok(()) } else { Err(ErrorKind::StorageFull.into()) },
     };
-    let (_, error) = apply(&mut &*layer, &File::open(&root).unwrap(), IdMap::Identity, &limits).unwrap_err();
+    let ApplyError { error, .. } =
+        apply(&mut &*layer, &File::open(&root).unwrap(), IdMap::Identity, &limits).unwrap_err();
     assert_eq!(error.kind(), ErrorKind::StorageFull);
 }
 
