@@ -1,6 +1,5 @@
 //! SHA-256 digests of streams and of cache keys.
 
-use std::fmt::Write as _;
 use std::io::{self, Write};
 
 use aws_lc_rs::digest::{Context, SHA256};
@@ -21,10 +20,7 @@ impl<W> Digesting<W> {
     }
 
     pub(crate) fn digest(&self) -> String {
-        self.hash.clone().finish().as_ref().iter().fold("sha256:".to_owned(), |mut text, byte| {
-            let _ = write!(text, "{byte:02x}");
-            text
-        })
+        format!("sha256:{}", hex::encode(self.hash.clone().finish()))
     }
 
     pub(crate) fn descriptor(&self, media_type: &str) -> Descriptor {

@@ -5,12 +5,13 @@ use std::fs::File;
 use std::io::{self, Read as _, Write as _};
 use std::path::Path;
 use std::sync::{Arc, OnceLock};
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::Duration;
 
 use aho_corasick::{AhoCorasick, AhoCorasickKind, MatchKind};
 use parking_lot::Mutex;
 use prost::Message as _;
 use sandkeeper_proto::v1::{BuildLog, BuildLogEntry, BuildLogKind, BuildLogTask, BuildSecrets};
+use sandkeeper_system::unix_time;
 use tokio::sync::watch;
 
 const MAX_BYTES: usize = 8 << 20;
@@ -67,6 +68,7 @@ impl Log {
             state.add(entry);
             intact = bytes.len() - rest.len();
         }
+        // A crash may have left a partial entry.
         file.set_len(intact as u64)?;
         *self.file.lock() = Some(file);
         self.state.send_replace(state);
@@ -156,11 +158,10 @@ impl Log {
         if is_closed || bytes + text.len() + ENTRY_BYTES > MAX_BYTES {
             return;
         }
-        let time = UNIX_EPOCH.elapsed().unwrap_or_default().as_nanos() as i64;
+        let time = unix_time::now_nanos();
         let entry = BuildLogEntry { time, kind: kind.into(), line, text };
-        if let Some(Err(error)) =
-            file.as_mut().map(|file| file.write_all(&entry.encode_length_delimited_to_vec()))
-        {
+        let written = file.as_mut().map(|file| file.write_all(&entry.encode_length_delimited_to_vec()));
+        if let Some(Err(error)) = written {
             tracing::warn!(%error, "the rest of a build's log will not survive a restart of the agent");
             *file = None;
         }

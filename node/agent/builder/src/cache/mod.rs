@@ -46,10 +46,17 @@ pub struct Cache {
 
 #[derive(Debug, Default)]
 struct Index {
-    /// The entries by key, with the time of their last use.
-    live: HashMap<String, (Arc<Entry>, SystemTime)>,
+    /// By key.
+    live: HashMap<String, LiveEntry>,
     /// Replaced and void entries, which are deleted once no build uses them.
     retired: Vec<Arc<Entry>>,
+}
+
+#[derive(Clone, Debug)]
+struct LiveEntry {
+    entry: Arc<Entry>,
+    /// The time of its last use.
+    used: SystemTime,
 }
 
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -97,6 +104,7 @@ impl Entry {
         self.dir.join("blob")
     }
 
+    /// Deletes the record, which turns the directory into scratch space.
     fn void(&self) -> io::Result<()> {
         match fs::remove_file(self.dir.join(RECORD)) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
@@ -156,7 +164,10 @@ impl Cache {
             match record {
                 Some(record) if record.epoch == epoch && !index.live.contains_key(&record.key) => {
                     let used = fs::metadata(&dir)?.modified()?;
-                    index.live.insert(record.key.clone(), (Arc::new(Entry { dir, record }), used));
+                    index.live.insert(
+                        record.key.clone(),
+                        LiveEntry { entry: Arc::new(Entry { dir, record }), used },
+                    );
                 }
                 void => index.retired.push(Arc::new(Entry { dir, record: void.unwrap_or_default() })),
             }
@@ -167,6 +178,7 @@ impl Cache {
     /// Deletes the least recently used entries until at most `max_bytes` remain, except those that builds are using.
     pub fn shrink(&self, max_bytes: u64) -> io::Result<()> {
         let evicted = self.index.lock().evict(max_bytes);
+        // One entry that cannot be deleted must not keep the others.
         let results: Vec<_> =
             evicted.iter().map(|entry| entry.void().and_then(|()| remove_tree(&entry.dir))).collect();
         results.into_iter().collect()
@@ -182,11 +194,14 @@ impl Cache {
         Ok(Scratch { dir, is_kept: false })
     }
 
+    /// Finds an entry, and marks it as used.
     pub(crate) fn get(&self, key: &str) -> Option<Arc<Entry>> {
-        let (mut index, now) = (self.index.lock(), SystemTime::now());
-        let (entry, used) = index.live.get_mut(key)?;
+        let mut index = self.index.lock();
+        let now = SystemTime::now();
+        let LiveEntry { entry, used } = index.live.get_mut(key)?;
         // This keeps the order across restarts, and notices an entry that was deleted by hand.
-        if File::open(&entry.dir).and_then(|dir| dir.set_modified(now)).is_err() {
+        let touched = File::open(&entry.dir).and_then(|dir| dir.set_modified(now));
+        if touched.is_err() {
             index.live.remove(key);
             return None;
         }
@@ -196,7 +211,7 @@ impl Cache {
 
     /// Removes an entry so that the caller can change it. Its key must never be passed to [`Self::get`].
     fn take(&self, key: &str) -> Option<Scratch> {
-        let (entry, _) = self.index.lock().live.remove(key)?;
+        let entry = self.index.lock().live.remove(key)?.entry;
         fs::remove_file(entry.dir.join(RECORD)).ok()?;
         Some(Scratch { dir: entry.dir.clone(), is_kept: false })
     }
@@ -212,16 +227,16 @@ impl Cache {
         let bytes = ENTRY_BYTES + disk_usage(&scratch.dir)?;
         let mut index = self.index.lock();
         match index.live.get(&key) {
-            Some((old, _)) if replace => old.void()?,
-            Some((old, _)) => return Ok(Arc::clone(old)),
+            Some(old) if replace => old.entry.void()?,
+            Some(old) => return Ok(Arc::clone(&old.entry)),
             None => {}
         }
         let record = Record { epoch: self.epoch.clone(), key: key.clone(), bytes, value };
         fs::write(scratch.dir.join(RECORD), serde_json::to_vec(&record)?)?;
         scratch.is_kept = true;
         let entry = Arc::new(Entry { dir: scratch.dir.clone(), record });
-        let old = index.live.insert(key, (Arc::clone(&entry), SystemTime::now()));
-        index.retired.extend(old.map(|(old, _)| old));
+        let old = index.live.insert(key, LiveEntry { entry: Arc::clone(&entry), used: SystemTime::now() });
+        index.retired.extend(old.map(|old| old.entry));
         Ok(entry)
     }
 }
@@ -230,10 +245,10 @@ impl Index {
     fn evict(&mut self, max_bytes: u64) -> Vec<Arc<Entry>> {
         let is_idle = |entry: &Arc<Entry>| Arc::strong_count(entry) == 1;
         let mut evicted: Vec<_> = self.retired.extract_if(.., |entry| is_idle(entry)).collect();
-        let mut bytes: u64 = self.live.values().map(|(entry, _)| entry.record.bytes).sum();
-        let mut idle: Vec<_> = self.live.values().filter(|(entry, _)| is_idle(entry)).cloned().collect();
-        idle.sort_unstable_by_key(|(_, used)| *used);
-        for (entry, _) in idle {
+        let mut bytes: u64 = self.live.values().map(|live| live.entry.record.bytes).sum();
+        let mut idle: Vec<_> = self.live.values().filter(|live| is_idle(&live.entry)).cloned().collect();
+        idle.sort_unstable_by_key(|live| live.used);
+        for LiveEntry { entry, .. } in idle {
             if bytes <= max_bytes && self.live.len() <= MAX_ENTRIES {
                 break;
             }

@@ -37,12 +37,15 @@ impl Cache {
         let loan = |path| Loan { cache: self, key: key.to_owned(), path };
         let mut all = self.lent.lock();
         if let Some(lent) = all.get_mut(key) {
-            let path = lent.directory.as_ref().filter(|_| is_shared && lent.is_shared).map(Scratch::files);
-            lent.users += usize::from(path.is_some());
-            return Ok(path.map(loan));
+            let Some(directory) = lent.directory.as_ref().filter(|_| is_shared && lent.is_shared) else {
+                return Ok(None);
+            };
+            lent.users += 1;
+            return Ok(Some(loan(directory.files())));
         }
         all.insert(key.to_owned(), Lent { users: 1, is_shared, ..Lent::default() });
         drop(all);
+        // The loan exists before `prepare` runs, so that its drop frees the key after a failure.
         let mut loan = loan(PathBuf::new());
         let directory = prepare(self.take(key))?;
         loan.path = directory.files();

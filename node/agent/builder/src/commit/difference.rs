@@ -29,7 +29,7 @@ pub(super) struct Difference {
 
 impl Difference {
     /// Both lists are in the order of their paths.
-    pub(super) fn of(earlier: &[Known], present: &[Change]) -> Self {
+    pub(super) fn between(earlier: &[Known], present: &[Change]) -> Self {
         let position_of = |path: &Path| present.binary_search_by(|entry| entry.path.as_path().cmp(path)).ok();
         let mut is_written = vec![false; present.len()];
         let mut is_emptied = vec![false; present.len()];
@@ -42,18 +42,21 @@ impl Difference {
                 .ok()
                 .map(|found| &earlier[found]);
             let known = known.filter(|_| parent.is_none_or(|parent| is_merged[parent]));
-            let was = known.map(|known| known.kind);
-            is_emptied[position] = entry.kind == Kind::OpaqueDirectory && was != Some(Kind::OpaqueDirectory);
+            let earlier_kind = known.map(|known| known.kind);
+            is_emptied[position] =
+                entry.kind == Kind::OpaqueDirectory && earlier_kind != Some(Kind::OpaqueDirectory);
             is_merged[position] =
-                is_directory(entry.kind) && was.is_some_and(is_directory) && !is_emptied[position];
+                is_directory(entry.kind) && earlier_kind.is_some_and(is_directory) && !is_emptied[position];
             is_written[position] =
                 known.is_none_or(|known| (known.kind, known.stamp) != (entry.kind, entry.stamp));
         }
 
         // The names of one file must be in one layer, and renaming the directory of one changes no stamp.
-        let with_marks = || present.iter().zip(&is_written);
-        let linked: HashSet<_> =
-            with_marks().filter_map(|(entry, written)| entry.shared_inode.filter(|_| *written)).collect();
+        let linked: HashSet<_> = present
+            .iter()
+            .zip(&is_written)
+            .filter_map(|(entry, written)| entry.shared_inode.filter(|_| *written))
+            .collect();
         for (entry, written) in present.iter().zip(&mut is_written) {
             *written |= entry.shared_inode.is_some_and(|inode| linked.contains(&inode));
         }

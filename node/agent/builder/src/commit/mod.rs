@@ -13,13 +13,16 @@ use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
+
+use sandkeeper_system::unix_time;
 
 use self::difference::Difference;
 pub use self::history::History;
 use crate::digest::Digesting;
 use crate::error::because;
 use crate::exact::Content;
+use crate::files::ChangeTime;
 use crate::files::{Changes, Kind, Layer, PackHost, PackOptions, Packer, disk_usage, write_archive};
 use crate::host::{BaseImage, Container, Descriptor};
 use crate::image::{self, CONFIG_TYPE, Lineage, MANIFEST_TYPE, MAX_LAYERS, Metadata};
@@ -120,7 +123,7 @@ impl History {
             self.restart(container.unpacked_layers);
         }
         let changes = scan(base, container, container.unpacked_layers)?;
-        let bytes = Difference::of(&self.last_index().unwrap_or_default(), &changes.entries).bytes;
+        let bytes = Difference::between(&self.last_index().unwrap_or_default(), &changes.entries).bytes;
         self.push(layer, bytes, &changes.entries)?;
         wait_for_next_tick(&changes);
         Ok(())
@@ -155,7 +158,7 @@ fn add_to_history<'a>(
     let kept = commit_layers(base)?.saturating_sub(history.replaced());
     while let Some(last_bytes) = history.last_bytes() {
         if let Some(index) = history.last_index() {
-            let difference = Difference::of(&index, &changes.entries);
+            let difference = Difference::between(&index, &changes.entries);
             let is_worth_keeping = last_bytes > difference.bytes.max(SMALL_BYTES)
                 && history.bytes() + difference.bytes <= used_bytes * MAX_OVERHEAD + SMALL_BYTES
                 && kept + history.layers().count() < MAX_COMMIT_LAYERS;
@@ -178,7 +181,7 @@ fn begin_history<'a>(
     let mut replaced = container.unpacked_layers;
     loop {
         let changes = scan(base, container, replaced)?;
-        let difference = Difference::of(&[], &changes.entries);
+        let difference = Difference::between(&[], &changes.entries);
         let mut bytes = difference.bytes;
         let before = replaced;
         for from_top in before..commits {
@@ -248,16 +251,17 @@ fn write_documents(
         file.write_all(text.as_bytes())?;
         io::Result::Ok((file.descriptor(media_type), dir.join(name)))
     };
-    let config = write("config", CONFIG_TYPE, image::configuration(&metadata, &lineage))?;
-    let manifest = write("manifest", MANIFEST_TYPE, image::manifest(&config.0, layers, &BTreeMap::new()))?;
-    Ok([config, manifest])
+    let (config, config_path) = write("config", CONFIG_TYPE, image::configuration(&metadata, &lineage))?;
+    let manifest = write("manifest", MANIFEST_TYPE, image::manifest(&config, layers, &BTreeMap::new()))?;
+    Ok([(config, config_path), manifest])
 }
 
 /// File systems take times from a coarse clock. A write within the same tick as the last one would leave no trace.
 fn wait_for_next_tick(changes: &Changes<'_>) {
-    let (seconds, nanos) = changes.newest;
+    let ChangeTime { seconds, nanos } = changes.newest;
+    // A time without a fraction may be from a file system that keeps only seconds.
     let tick = if nanos == 0 { Duration::from_millis(1_020) } else { Duration::from_millis(20) };
     let newest = Duration::from_secs(seconds.unsigned_abs()) + Duration::from_nanos(nanos.unsigned_abs());
-    let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
+    let now = unix_time::now();
     std::thread::sleep((newest + tick).saturating_sub(now).min(tick));
 }

@@ -7,6 +7,7 @@ use std::path::Path;
 
 use crate::error::because;
 use crate::exact::NESTED;
+use crate::files::TreeSummary;
 use crate::files::{Change, Changes, Kind, Node, PackOptions, Packer, Stamp, walk_live, write_archive};
 use crate::host::Container;
 
@@ -27,7 +28,7 @@ pub(super) fn list(changes: &mut Changes<'_>, container: &Container<'_>) -> io::
             continue;
         }
         let stamped = changes.stamp_tree(&data.path);
-        let (stamp, bytes) =
+        let TreeSummary { stamp, bytes } =
             stamped.map_err(|error| because(format_args!("/var/lib/{}", data.name), &error))?;
         archives.push(Change::generated(data.archive(), Kind::File, stamp, bytes));
     }

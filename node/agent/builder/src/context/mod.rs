@@ -6,11 +6,13 @@ use std::fs;
 use std::io::{self, ErrorKind, Write};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
-use std::time::SystemTime;
+
+use sandkeeper_system::unix_time;
 
 pub use self::archive::{digest_of_archive, read_from_archive};
 use crate::digest::Digesting;
 use crate::error::because;
+use crate::files::Owner;
 use crate::files::{Filter, PackOptions, Packer, compress};
 use crate::host::Descriptor;
 use crate::image::LAYER_TYPE;
@@ -28,13 +30,13 @@ pub fn pack_context(dir: &Path, dockerfile: Option<&Path>, mut out: impl Write) 
 
 /// Like [`pack_context`], with the text of a `.dockerignore` in place of the directory's own.
 pub fn pack_context_except(dir: &Path, ignored: &str, mut out: impl Write) -> io::Result<Descriptor> {
-    pack(dir, &Filter::of_ignore_file(ignored)?, &mut out)
+    pack(dir, &Filter::from_ignore_file(ignored)?, &mut out)
 }
 
 /// A digest of the metadata of all that [`pack_context`] would read, which changes whenever the archive would. `None`: a file
 /// has only just changed, or its file system keeps no times. Blocks.
 pub fn context_fingerprint(dir: &Path, dockerfile: Option<&Path>) -> io::Result<Option<String>> {
-    let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs().cast_signed();
+    let now = unix_time::now().as_secs().cast_signed();
     let mut hash = Digesting::new(io::sink());
     let mut is_reliable = true;
     let mut add = |path: &Path, file: &fs::Metadata| {
@@ -50,7 +52,8 @@ pub fn context_fingerprint(dir: &Path, dockerfile: Option<&Path>) -> io::Result<
 
 fn pack(dir: &Path, rules: &Filter, out: &mut dyn Write) -> io::Result<Descriptor> {
     let mut out = compress(Digesting::new(out))?;
-    let mut packer = Packer::new(&mut out, PackOptions { owner: Some((0, 0)), ..PackOptions::default() });
+    let mut packer =
+        Packer::new(&mut out, PackOptions { owner: Some(Owner::ROOT), ..PackOptions::default() });
     rules.walk(dir, &|| Ok(()), &mut |path, node| packer.add(path, node))?;
     packer.finish()?;
     let mut out = out.finish()?;
@@ -61,7 +64,7 @@ fn pack(dir: &Path, rules: &Filter, out: &mut dyn Write) -> io::Result<Descripto
 fn read_rules(dir: &Path, dockerfile: Option<&Path>) -> io::Result<Filter> {
     let own = dockerfile.map(|path| path.with_added_extension("dockerignore"));
     for path in own.into_iter().chain([dir.join(".dockerignore")]) {
-        match fs::read(&path).and_then(|bytes| Filter::of_ignore_file(&String::from_utf8_lossy(&bytes))) {
+        match fs::read(&path).and_then(|bytes| Filter::from_ignore_file(&String::from_utf8_lossy(&bytes))) {
             Err(error) if error.kind() == ErrorKind::NotFound => {}
             rules => return rules.map_err(|error| because(path.display(), &error)),
         }
@@ -78,7 +81,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let write = |name, content| {
             let mut file = fs::File::create(dir.path().join(name)).unwrap();
-            write!(file, "{content}").and_then(|()| file.set_modified(SystemTime::UNIX_EPOCH)).unwrap();
+            write!(file, "{content}").and_then(|()| file.set_modified(std::time::UNIX_EPOCH)).unwrap();
         };
         let settled = || {
             let mut tries = (0..600).inspect(|_| std::thread::sleep(std::time::Duration::from_millis(100)));

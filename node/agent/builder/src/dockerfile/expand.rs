@@ -37,9 +37,14 @@ pub(crate) fn split_words(text: &str, escape: char) -> Vec<&str> {
     let mut escaped = false;
     let mut previous = ' ';
     let is_separator = |c: char| {
-        let after_dollar = std::mem::replace(&mut previous, c) == '$';
+        let after_dollar = previous == '$';
+        previous = c;
         match closing {
-            _ if escaped => (escaped, previous) = (false, ' '),
+            _ if escaped => {
+                escaped = false;
+                // An escaped `$` does not begin a variable.
+                previous = ' ';
+            }
             _ if c == escape && closing != Some('\'') => escaped = true,
             Some(end) => closing = (c != end).then_some(end),
             None if c == '"' || c == '\'' => closing = Some(c),

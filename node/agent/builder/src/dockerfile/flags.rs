@@ -9,20 +9,20 @@ const SWITCHES: [&str; 4] = ["link", "parents", "unpack", "keep-git-dir"];
 pub(crate) struct Flags(Vec<(String, String)>);
 
 impl Flags {
-    /// Reads the flags at the start of `text`, and returns them with the rest.
-    pub(super) fn parse<'a>(keyword: &str, mut text: &'a str, escape: char) -> Result<(Self, &'a str)> {
+    /// Reads the flags at the start of `text`, and advances it past them.
+    pub(super) fn take_from(text: &mut &str, keyword: &str, escape: char) -> Result<Self> {
         let known: &[&str] = match keyword {
             "FROM" => &["platform"],
             "RUN" => &["mount", "network", "security"],
             "COPY" => &["from", "chown", "chmod", "link", "exclude", "parents"],
             "ADD" => &["checksum", "chown", "chmod", "link", "exclude", "unpack", "keep-git-dir"],
             "HEALTHCHECK" => &["interval", "timeout", "start-period", "start-interval", "retries"],
-            _ => return Ok((Self(Vec::new()), text)),
+            _ => return Ok(Self(Vec::new())),
         };
         let mut flags = Vec::new();
         while let Some(start) = text.strip_prefix("--") {
             let (word, rest) = unquote_word(start, escape);
-            text = rest.trim_start();
+            *text = rest.trim_start();
             if word.is_empty() {
                 break;
             }
@@ -35,7 +35,7 @@ impl Flags {
             }
             flags.push((name.to_owned(), value.to_owned()));
         }
-        Ok((Self(flags), text))
+        Ok(Self(flags))
     }
 
     pub(crate) fn all(&self, name: &str) -> Vec<&str> {

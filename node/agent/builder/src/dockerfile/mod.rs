@@ -94,10 +94,16 @@ fn escape_character(text: &str) -> Result<char> {
     Ok('\\')
 }
 
-/// The first word in upper case, and the text after it.
-pub(crate) fn split_keyword(text: &str) -> (String, &str) {
+/// A text that is split after its first word.
+pub(crate) struct Clause<'a> {
+    /// In upper case.
+    pub(crate) keyword: String,
+    pub(crate) arguments: &'a str,
+}
+
+pub(crate) fn split_keyword(text: &str) -> Clause<'_> {
     let (keyword, rest) = text.split_once(char::is_whitespace).unwrap_or((text, ""));
-    (keyword.to_uppercase(), rest.trim_start())
+    Clause { keyword: keyword.to_uppercase(), arguments: rest.trim_start() }
 }
 
 /// The elements of `text`, if it is a JSON array.
@@ -119,21 +125,23 @@ impl Statement {
     ) -> Result<Self> {
         let mut text = String::new();
         let mut part = first;
+        // The escape character continues a line, unless it is doubled. Comments and empty lines in between are skipped.
         while let Some(start) = part.trim_end().strip_suffix(escape).filter(|start| !start.ends_with(escape))
         {
             text.push_str(start);
             part = rest.find(|line| has_content(line)).unwrap_or_default();
         }
         let text = (text + part).trim().to_owned();
-        let (keyword, arguments) = split_keyword(&text);
+        let Clause { keyword, mut arguments } = split_keyword(&text);
         if !KEYWORDS.split(' ').any(|known| known == keyword) {
             bail!("unknown instruction '{keyword:.100}'");
         }
-        let (flags, arguments) = Flags::parse(&keyword, arguments, escape)?;
+        let flags = Flags::take_from(&mut arguments, &keyword, escape)?;
         if arguments.is_empty() && !matches!(&*keyword, "RUN" | "CMD" | "ENTRYPOINT") {
             bail!("{keyword} needs an argument");
         }
-        let inner = if keyword == "ONBUILD" { split_keyword(arguments).0 } else { keyword.clone() };
+        // The heredocs after `ONBUILD` belong to the instruction that it defers.
+        let inner = if keyword == "ONBUILD" { split_keyword(arguments).keyword } else { keyword.clone() };
         let mut heredocs = match &*inner {
             "RUN" | "COPY" | "ADD" => find_heredocs(arguments),
             "ONBUILD" | "FROM" | "MAINTAINER" if keyword == "ONBUILD" => {
@@ -149,7 +157,7 @@ impl Statement {
     }
 
     /// Parses the `ONBUILD` triggers of a base, as if they were written on `line`.
-    pub(crate) fn of_triggers(triggers: &[String], line: u32) -> Result<Vec<Self>> {
+    pub(crate) fn parse_triggers(triggers: &[String], line: u32) -> Result<Vec<Self>> {
         let parsed = Dockerfile::parse(&triggers.join("\n"));
         let mut statements = parsed
             .map_err(|mut error| {

@@ -36,8 +36,10 @@ pub(super) fn acquire<'a>(
     }
     let mut loans = BTreeMap::new();
     for (key, (cache, sharing)) in wanted {
-        let is_reset =
-            is_forced && !host.was_done(&key) && inputs.reset_caches.borrow_mut().insert(key.clone());
+        let is_reset = is_forced && !host.was_done(&key) && !inputs.reset_caches.borrow().contains(&key);
+        if is_reset {
+            inputs.reset_caches.borrow_mut().insert(key.clone());
+        }
         let loan = wait_for(&key, cache, if is_reset { Sharing::Locked } else { sharing }, is_reset, inputs)?;
         if is_reset {
             host.record_done(&key);
@@ -71,10 +73,12 @@ fn wait_for<'a>(
             return Ok(loan);
         }
         if sharing == Sharing::Private {
+            // A private cache that is in use gets another directory, so the step need not wait.
             instance += 1;
             continue;
         }
-        if !std::mem::replace(&mut has_waited, true) {
+        if !has_waited {
+            has_waited = true;
             workspace.log.note(&format!("waiting for another build to release the cache {}", cache.id));
         }
         std::thread::sleep(RETRY_INTERVAL);

@@ -7,11 +7,12 @@ use std::{fs, io};
 
 use percent_encoding::percent_decode_str;
 
-use super::downloads::{Checkout, Downloads};
+use super::downloads::{Checkout, Download, Downloads};
 use super::inputs::Inputs;
 use super::workspace::Workspace;
 use crate::cache::Scratch;
 use crate::error::{Result, bail, because};
+use crate::files::Owner;
 use crate::files::{Chmod, Filter, Match, Node, PackOptions, Pattern, Tree, is_archive, set_owners};
 use crate::host::RootFs;
 use crate::plan::{Access, CopyFiles, Git, Source};
@@ -33,10 +34,10 @@ pub(super) fn digests(
                 digests.push(inputs.content_digest(&copy.from, path, Some(patterns))?);
             }
             Source::Url { url, checksum: None, .. } => {
-                digests.push(downloads.file(url, inputs.workspace)?.1.clone())
+                digests.push(downloads.fetch_file(url, inputs.workspace)?.digest.clone())
             }
             Source::Git(Git { repository, checksum: None, .. }) if !repository.names_commit() => {
-                digests.push(downloads.checkout(repository, inputs.workspace)?.object.clone());
+                digests.push(downloads.fetch_repository(repository, inputs.workspace)?.object.clone());
             }
             Source::Url { .. } | Source::Git(_) | Source::Heredoc { .. } => {}
         }
@@ -56,12 +57,13 @@ pub(super) fn execute(
     let warn = |text: &str| workspace.warn(line, text);
     let owner = copy.chown.as_deref().map(|owner| root.owner(owner, &warn)).transpose()?;
     let is_unmapped = |id| id != 0 && workspace.host.host_id(id) == workspace.host.host_id(0);
-    if owner.is_some_and(|(uid, gid)| is_unmapped(uid) || is_unmapped(gid)) {
+    if owner.is_some_and(|Owner { uid, gid }| is_unmapped(uid) || is_unmapped(gid)) {
         bail!(
             "the agent runs without root, and lacks the user IDs for --chown; give its user a range in /etc/subuid and /etc/subgid"
         );
     }
     if copy.link {
+        // `--link` copies into the empty upper directory, so the image's files and links have no effect.
         root = workspace.open(&layer.upper)?;
     }
     let target = Target { copy, root: &root, owner, workspace, renamed: Cell::new(0) };
@@ -80,13 +82,14 @@ pub(super) fn execute(
                 if matches.is_empty() {
                     warn(&format!("no files match {path}"));
                 }
+                // Files from a context belong to root, and those from an image keep their owners.
                 let options = PackOptions {
-                    owner: owner.or(view.tree.is_context.then_some((0, 0))),
+                    owner: owner.or(view.tree.is_context.then_some(Owner::ROOT)),
                     ..target.options()
                 };
                 target.add_matches(
                     &matches,
-                    &Filter::of_copy(include.as_deref(), &copy.exclude)?,
+                    &Filter::for_copy(include.as_deref(), &copy.exclude)?,
                     *unpack,
                     options,
                 )?;
@@ -99,7 +102,7 @@ pub(super) fn execute(
                 )?;
             }
             Source::Url { url, checksum, unpack } => {
-                let (file, digest) = downloads.file(url, workspace)?;
+                let Download { file, digest } = downloads.fetch_file(url, workspace)?;
                 if checksum.as_ref().is_some_and(|expected| expected != digest) {
                     bail!("the download has the digest {digest}, which differs from --checksum");
                 }
@@ -110,7 +113,9 @@ pub(super) fn execute(
                     *unpack,
                 )?;
             }
-            Source::Git(git) => target.add_checkout(git, downloads.checkout(&git.repository, workspace)?)?,
+            Source::Git(git) => {
+                target.add_checkout(git, downloads.fetch_repository(&git.repository, workspace)?)?
+            }
         }
     }
     if target.renamed.get() > 1 {
@@ -127,7 +132,7 @@ struct Target<'a> {
     copy: &'a CopyFiles,
     root: &'a Tree<'a>,
     /// From `--chown`.
-    owner: Option<(u32, u32)>,
+    owner: Option<Owner>,
     workspace: Workspace<'a>,
     /// The number of files that have taken the destination as their name.
     renamed: Cell<usize>,
@@ -188,7 +193,7 @@ impl Target<'_> {
         }
         Ok(self.add_directory(
             &tree.host_path(&directory),
-            &Filter::of_copy(None, &exclude)?,
+            &Filter::for_copy(None, &exclude)?,
             self.options(),
         )?)
     }
@@ -268,16 +273,16 @@ impl Target<'_> {
         workspace.create_directories(self.root, &destination, self.owner, None)?;
         let directory = self.root.host_path(&destination);
         workspace.extract(archive, &directory)?;
-        let Some((uid, gid)) = self.owner else { return Ok(()) };
+        let Some(Owner { uid, gid }) = self.owner else { return Ok(()) };
         set_owners(
             archive,
             &workspace.open(&directory)?,
-            (workspace.host.host_id(uid), workspace.host.host_id(gid)),
+            Owner { uid: workspace.host.host_id(uid), gid: workspace.host.host_id(gid) },
         )
     }
 
     fn create_directories(&self, path: &Path) -> io::Result<()> {
-        let mode = self.copy.chmod.as_ref().and_then(Chmod::of_destination);
+        let mode = self.copy.chmod.as_ref().and_then(Chmod::destination_mode);
         self.workspace.create_directories(self.root, path, self.owner, mode)
     }
 }

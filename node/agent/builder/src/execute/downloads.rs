@@ -14,8 +14,15 @@ use crate::plan::Access;
 
 #[derive(Default)]
 pub(super) struct Downloads {
-    files: HashMap<String, (Scratch, String)>,
+    files: HashMap<String, Download>,
     checkouts: HashMap<Repository, Checkout>,
+}
+
+/// The content of a URL.
+pub(super) struct Download {
+    /// The content is at [`Scratch::blob`].
+    pub(super) file: Scratch,
+    pub(super) digest: String,
 }
 
 /// The files of a commit.
@@ -27,20 +34,19 @@ pub(super) struct Checkout {
 }
 
 impl Downloads {
-    /// The content of a URL, and its digest.
-    pub(super) fn file(&mut self, url: &str, workspace: Workspace<'_>) -> io::Result<&(Scratch, String)> {
+    pub(super) fn fetch_file(&mut self, url: &str, workspace: Workspace<'_>) -> io::Result<&Download> {
         if !self.files.contains_key(url) {
             let scratch = workspace.scratch()?;
             let mut hash = Digesting::new(io::sink());
             workspace.host.download(url, &scratch.blob())?;
             workspace.set_access(&scratch.blob(), Access::root(0o600))?;
             io::copy(&mut File::open(scratch.blob())?, &mut hash)?;
-            self.files.insert(url.to_owned(), (scratch, hash.digest()));
+            self.files.insert(url.to_owned(), Download { file: scratch, digest: hash.digest() });
         }
         Ok(&self.files[url])
     }
 
-    pub(super) fn checkout(
+    pub(super) fn fetch_repository(
         &mut self,
         repository: &Repository,
         workspace: Workspace<'_>,

@@ -10,12 +10,19 @@ use crate::files::write_gzip;
 use crate::host::Descriptor;
 use crate::image::GZIP_LAYER_TYPE;
 
-/// Returns a layer with gzip, and the entry that holds its blob. Without `file`, the layer is a blob of the namespace.
+/// A layer with gzip.
+pub(super) struct Converted {
+    pub(super) blob: Descriptor,
+    /// Holds the blob's file.
+    pub(super) entry: Arc<Entry>,
+}
+
+/// Converts a layer, unless the cache has the result. Without `file`, the layer is a blob of the namespace.
 pub(super) fn convert(
     layer: &Descriptor,
     file: Option<&Path>,
     workspace: Workspace<'_>,
-) -> io::Result<(Descriptor, Arc<Entry>)> {
+) -> io::Result<Converted> {
     let Workspace { host, cache, .. } = workspace;
     let key = workspace.key("gzip", &layer.digest)?;
     let entry = if let Some(entry) = cache.get(&key) {
@@ -34,5 +41,5 @@ pub(super) fn convert(
     };
     let digest = digest.clone();
     let size = entry.blob().metadata()?.len();
-    Ok((Descriptor { media_type: GZIP_LAYER_TYPE.to_owned(), digest, size }, entry))
+    Ok(Converted { blob: Descriptor { media_type: GZIP_LAYER_TYPE.to_owned(), digest, size }, entry })
 }

@@ -8,7 +8,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use super::snapshot::Snapshot;
-use super::workspace::Workspace;
+use super::workspace::{Workspace, WritableLayer};
 use crate::cache::{Entry, Scratch, Value};
 use crate::error::because;
 use crate::files::{Filter, Match, Node, PackOptions, Packer, Tree};
@@ -63,7 +63,7 @@ impl<'a> Inputs<'a> {
             if images.len() == MAX_IMAGES {
                 return Err(io::Error::other(format!("the build uses more than {MAX_IMAGES} images")));
             }
-            images.insert(name.to_owned(), Snapshot::of_image(name, self.workspace.host.image(name)?)?);
+            images.insert(name.to_owned(), Snapshot::from_image(name, self.workspace.host.image(name)?)?);
         }
         Ok(images[name].clone())
     }
@@ -105,7 +105,8 @@ impl<'a> Inputs<'a> {
                 _upper: None,
             });
         }
-        let (upper, root) = self.workspace.new_layer(&self.snapshot(origin)?.lower)?;
+        let WritableLayer { scratch: upper, root } =
+            self.workspace.new_layer(&self.snapshot(origin)?.lower)?;
         Ok(View { tree: self.workspace.mount(&root)?, _upper: Some(upper) })
     }
 
@@ -127,7 +128,7 @@ impl<'a> Inputs<'a> {
     /// The digest of the names, contents and attributes of a source, without times. It is itself cached, so an
     /// unchanged build reads no files.
     ///
-    /// `patterns`: the arguments of [`Filter::of_copy`], for a copy. Only then can `source` have wildcards.
+    /// `patterns`: the arguments of [`Filter::for_copy`], for a copy. Only then can `source` have wildcards.
     pub(super) fn content_digest(
         &self,
         origin: &Origin,
@@ -147,7 +148,7 @@ impl<'a> Inputs<'a> {
         let mut hash = io::BufWriter::with_capacity(256 << 10, blake3::Hasher::new());
         let mut packer = Packer::new(&mut hash, PackOptions { omit_times: true, ..workspace.pack_options() });
         if let Some((include, exclude)) = patterns {
-            let filter = Filter::of_copy(include, exclude)?;
+            let filter = Filter::for_copy(include, exclude)?;
             for Match { name, node } in view.tree.select(source)? {
                 packer.add_tree(&Path::new("source").join(name), &node, &filter)?;
             }

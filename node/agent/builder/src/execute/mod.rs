@@ -19,7 +19,7 @@ use sandkeeper_proto::v1::{BuildFailure, BuildLogKind, BuildRecipe, BuildResult,
 use self::downloads::Downloads;
 use self::inputs::Inputs;
 use self::snapshot::Snapshot;
-use self::workspace::Workspace;
+use self::workspace::{Workspace, WritableLayer};
 use crate::cache::{Cache, Entry, Scratch, Value};
 use crate::error::{BuildError, Result, because};
 use crate::files::write_layer;
@@ -67,6 +67,7 @@ impl Builder<'_> {
     fn build(mut self) -> Result<String> {
         let workspace = self.inputs.workspace;
         workspace.log.hide(self.secrets)?;
+        // The planner pulls each base image through this, because its configuration affects later instructions.
         let metadata = |name: &str| {
             let parsed = serde_json::from_slice(self.inputs.image(name)?.base_config());
             parsed
@@ -141,6 +142,7 @@ impl Builder<'_> {
         let mut downloads = Downloads::default();
         host.check(0)?;
         let is_forced = is_uncached || (1..=step.line).contains(&self.recipe.no_cache_from_line);
+        // An error in the key is returned only after the log has the step's title.
         let key = self.key(step, parent, &mut downloads);
         let part = format!("{} {}", step.line, key.as_deref().unwrap_or_default());
         let was_done = host.was_done(&part);
@@ -194,7 +196,7 @@ impl Builder<'_> {
         is_forced: bool,
     ) -> Result<Scratch> {
         let workspace = self.inputs.workspace;
-        let (scratch, root) = workspace.new_layer(&parent.lower)?;
+        let WritableLayer { scratch, root } = workspace.new_layer(&parent.lower)?;
         match &step.action {
             Action::Configure => {}
             Action::Workdir { path, user } => {

@@ -4,7 +4,7 @@ use std::fs::File;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use super::workspace::Workspace;
+use super::workspace::{Workspace, WritableLayer};
 use crate::cache::Scratch;
 use crate::error::{Result, bail, because};
 use crate::files::Tree;
@@ -14,7 +14,7 @@ use crate::plan::{REPLACEABLE, RESERVED, check_target};
 /// Puts the mount points into a layer of their own, so that they do not enter the image, and returns that layer.
 /// Replaces each target with its resolved path, so that the OCI runtime follows no link.
 pub(super) fn prepare(command: &mut Command, workspace: Workspace<'_>) -> Result<Scratch> {
-    let (layer, root) = workspace.new_layer(&command.root.lower)?;
+    let WritableLayer { scratch: layer, root } = workspace.new_layer(&command.root.lower)?;
     let tree = workspace.mount(&root)?;
     for path in RESERVED.map(Path::new) {
         if Path::new("/").join(tree.resolve(path)?) != path {
@@ -88,7 +88,9 @@ fn create(workspace: Workspace<'_>, tree: &Tree<'_>, path: &Path, is_dir: bool) 
         let resolved = tree.resolve(path)?;
         if is_dir {
             workspace.create_directories(tree, &resolved, None, None)?;
-        } else if let (None, Some(parent)) = (tree.find(&resolved)?, resolved.parent()) {
+        } else if tree.find(&resolved)?.is_none()
+            && let Some(parent) = resolved.parent()
+        {
             workspace.create_directories(tree, parent, None, None)?;
             File::create_new(tree.host_path(&resolved))?;
         }

@@ -53,6 +53,7 @@ pub(super) fn execute(
     let mut output = Output::new(workspace.log, line);
     let exit_code = workspace.host.run(&setup.command, &mut |bytes| output.write(bytes));
     if exit_code.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::StorageFull) {
+        // The caches count towards the build's disk space.
         setup.caches.values().for_each(Loan::discard);
     }
     let tail = output.finish();
@@ -122,7 +123,7 @@ impl Setup<'_> {
 
     /// Returns a part of a context itself if it stays unchanged, and otherwise a copy.
     fn bind_source(&mut self, from: &Origin, source: &str, stays_unchanged: bool) -> io::Result<PathBuf> {
-        if let (Origin::Context(digest), true) = (from, stays_unchanged) {
+        if stays_unchanged && let Origin::Context(digest) = from {
             let view = self.inputs.open(from)?;
             view.mountable(source)?;
             return Ok(self.inputs.context(digest)?.files().join(view.tree.resolve(Path::new(source))?));

@@ -20,26 +20,31 @@ const PARALLEL_UPLOADS: usize = 4;
 pub(super) struct Snapshot {
     /// The directories of its layers, the uppermost first.
     pub(super) lower: Vec<PathBuf>,
-    /// The name and content of the image that it started from.
-    base: Option<Arc<(String, BaseImage)>>,
+    base: Option<Arc<Base>>,
     /// The instructions since then, and their results.
     steps: Vec<(Arc<str>, Arc<Entry>)>,
     /// Identifies its files, and the commands that have run.
     pub(super) id: String,
 }
 
+/// The image that a snapshot started from.
+struct Base {
+    name: String,
+    image: BaseImage,
+}
+
 impl Snapshot {
-    pub(super) fn of_image(name: &str, image: BaseImage) -> io::Result<Self> {
+    pub(super) fn from_image(name: &str, image: BaseImage) -> io::Result<Self> {
         // The host finds unpacked layers by the digests in the configuration.
         let diff_ids = serde_json::from_slice::<Lineage>(&image.config)?.rootfs.diff_ids;
         let id = digest_of(&diff_ids)?;
         let lower = image.lower.clone();
-        Ok(Self { lower, base: Some(Arc::new((name.to_owned(), image))), steps: Vec::new(), id })
+        Ok(Self { lower, base: Some(Arc::new(Base { name: name.to_owned(), image })), steps: Vec::new(), id })
     }
 
     /// The configuration blob of its base image.
     pub(super) fn base_config(&self) -> &[u8] {
-        self.base.as_ref().map_or(b"{}", |base| &base.1.config)
+        self.base.as_ref().map_or(b"{}", |base| &base.image.config)
     }
 
     pub(super) fn push(&mut self, step: &Step, result: Arc<Entry>) -> io::Result<()> {
@@ -99,7 +104,7 @@ impl Snapshot {
             workspace.log.push(BuildLogKind::Warning, 0, &warning);
         }
         let mut layers = Vec::new();
-        if let Some((name, base)) = self.base.as_deref() {
+        if let Some(Base { name, image: base }) = self.base.as_deref() {
             workspace.host.publish_image(name)?;
             layers.clone_from(&base.layers);
         }
@@ -109,11 +114,11 @@ impl Snapshot {
         if options.compression() == LayerCompression::Gzip {
             for layer in layers.iter_mut().filter(|layer| !layer.media_type.ends_with("gzip")) {
                 let file = own.iter().find(|(blob, _)| blob.digest == layer.digest).map(|(_, file)| &**file);
-                let (blob, entry) = gzip::convert(layer, file, workspace)?;
-                layer.clone_from(&blob);
-                converted.push((blob, entry));
+                let result = gzip::convert(layer, file, workspace)?;
+                layer.clone_from(&result.blob);
+                converted.push(result);
             }
-            own = converted.iter().map(|(blob, entry)| (blob.clone(), entry.blob())).collect();
+            own = converted.iter().map(|layer| (layer.blob.clone(), layer.entry.blob())).collect();
         }
         upload(&own, workspace)?;
         let config = workspace.publish(CONFIG_TYPE, config.as_bytes())?;

@@ -10,6 +10,7 @@ use serde::Serialize;
 
 use crate::cache::{Cache, Scratch};
 use crate::digest::{Digesting, digest_of};
+use crate::files::Owner;
 use crate::files::{MAX_BYTES, PackOptions, Packer, Tree, decompress, max_unpacked};
 use crate::host::{Descriptor, Host, RootFs};
 use crate::log::Log;
@@ -22,6 +23,13 @@ pub(super) struct Workspace<'a> {
     pub(super) cache: &'a Cache,
     pub(super) log: &'a Log,
     pub(super) namespace: &'a str,
+}
+
+/// The directories of an overlay that is not mounted yet.
+pub(super) struct WritableLayer {
+    /// Holds the upper and the work directory.
+    pub(super) scratch: Scratch,
+    pub(super) root: RootFs,
 }
 
 impl<'a> Workspace<'a> {
@@ -57,15 +65,16 @@ impl<'a> Workspace<'a> {
     }
 
     /// An empty writable layer over `lower`.
-    pub(super) fn new_layer(&self, lower: &[PathBuf]) -> io::Result<(Scratch, RootFs)> {
+    pub(super) fn new_layer(&self, lower: &[PathBuf]) -> io::Result<WritableLayer> {
         let scratch = self.new_directory(Access::root(0o755))?;
         let mut root = RootFs { lower: lower.to_vec(), upper: scratch.files(), work: scratch.work() };
         fs::create_dir(&root.work)?;
         if lower.is_empty() {
+            // An overlay needs at least one lower layer.
             root.lower.push(root.work.with_file_name("empty"));
             fs::create_dir(&root.lower[0])?;
         }
-        Ok((scratch, root))
+        Ok(WritableLayer { scratch, root })
     }
 
     pub(super) fn mount(&self, root: &RootFs) -> io::Result<Tree<'a>> {
@@ -84,7 +93,7 @@ impl<'a> Workspace<'a> {
     pub(super) fn set_access(
         &self,
         path: &Path,
-        Access { owner: (uid, gid), mode }: Access,
+        Access { owner: Owner { uid, gid }, mode }: Access,
     ) -> io::Result<()> {
         lchown(path, Some(self.host.host_id(uid)), Some(self.host.host_id(gid)))?;
         fs::set_permissions(path, Permissions::from_mode(mode))
@@ -96,7 +105,7 @@ impl<'a> Workspace<'a> {
         &self,
         tree: &Tree<'_>,
         path: &Path,
-        owner: Option<(u32, u32)>,
+        owner: Option<Owner>,
         mode: Option<u32>,
     ) -> io::Result<()> {
         const SETGID: u32 = 0o2000;
@@ -107,7 +116,8 @@ impl<'a> Workspace<'a> {
             match fs::create_dir(&directory) {
                 Ok(()) => {
                     let inherited = fs::symlink_metadata(&directory)?.mode() & SETGID;
-                    let (uid, gid) = owner.unwrap_or_default();
+                    let Owner { uid, gid } = owner.unwrap_or(Owner::ROOT);
+                    // Without an explicit owner, the directory keeps the group of a setgid parent.
                     let gid = (owner.is_some() || inherited == 0).then(|| self.host.host_id(gid));
                     lchown(&directory, Some(self.host.host_id(uid)), gid)?;
                     fs::set_permissions(

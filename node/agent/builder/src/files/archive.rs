@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 use rustix::fs::{XattrFlags, lsetxattr};
 use sandkeeper_archive::Compression;
 
+use super::owner::Owner;
 use super::pack::MAX_BYTES;
 use super::records::capabilities;
 use super::tree::Tree;
@@ -41,7 +42,7 @@ pub(crate) fn decompress(path: &Path) -> io::Result<Box<dyn Read>> {
 }
 
 /// Gives the files of an archive that was extracted into `tree` to other host ids.
-pub(crate) fn set_owners(archive: &Path, tree: &Tree<'_>, (uid, gid): (u32, u32)) -> io::Result<()> {
+pub(crate) fn set_owners(archive: &Path, tree: &Tree<'_>, Owner { uid, gid }: Owner) -> io::Result<()> {
     for entry in tar::Archive::new(decompress(archive)?).entries()? {
         tree.check()?;
         let Some(Node { path, metadata }) = tree.find_entry(&extracted_path(&mut entry?)?)? else { continue };

@@ -29,6 +29,20 @@ pub(crate) enum Kind {
 /// It differs whenever a file's content or attributes may differ.
 pub(crate) type Stamp = [u8; 16];
 
+/// A file's `ctime`.
+#[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct ChangeTime {
+    pub(crate) seconds: i64,
+    pub(crate) nanos: i64,
+}
+
+/// All files of a tree, as if they were one.
+pub(crate) struct TreeSummary {
+    pub(crate) stamp: Stamp,
+    /// Their approximate disk usage.
+    pub(crate) bytes: u64,
+}
+
 /// A path in one of the layers, which are numbered from the top.
 #[derive(Clone)]
 struct Place {
@@ -75,8 +89,8 @@ pub(crate) struct Changes<'a> {
     pub(crate) entries: Vec<Change>,
     /// For each layer that stays, the size of the files in it that the changes overwrite or delete.
     pub(crate) hidden_bytes: Vec<u64>,
-    /// The latest change time, as seconds and nanoseconds.
-    pub(crate) newest: (i64, i64),
+    /// The latest change time of any file.
+    pub(crate) newest: ChangeTime,
     layers: Vec<OwnedFd>,
     /// How many of the layers have changes.
     changed: usize,
@@ -90,7 +104,7 @@ impl<'a> Changes<'a> {
         let mut changes = Self {
             entries: Vec::new(),
             hidden_bytes: vec![0; layers.len()],
-            newest: (0, 0),
+            newest: ChangeTime::default(),
             layers: layers.iter().map(|layer| open_top(layer)).collect::<io::Result<_>>()?,
             changed,
             host,
@@ -98,10 +112,10 @@ impl<'a> Changes<'a> {
         };
         let parts = changes.roots();
         changes.add(PathBuf::new(), &parts[0], &Node::at(layers[0].clone())?, Kind::Directory)?;
-        let mut left = vec![Directory { path: PathBuf::new(), parts, is_whole: false }];
-        while let Some(directory) = left.pop() {
+        let mut pending = vec![Directory { path: PathBuf::new(), parts, is_whole: false }];
+        while let Some(directory) = pending.pop() {
             host.check(0)?;
-            let read = changes.read(&directory, &mut left);
+            let read = changes.read(&directory, &mut pending);
             read.map_err(|error| because(format_args!("{:.200}", directory.path.to_string_lossy()), &error))?;
         }
         changes.entries.sort_unstable_by(|a, b| a.path.cmp(&b.path));
@@ -119,8 +133,8 @@ impl<'a> Changes<'a> {
         work(&Node::at(path_of(&directory).join(path.file_name().unwrap_or(OsStr::new("."))))?)
     }
 
-    /// Summarizes a tree that is not part of the overlay. Also returns its size.
-    pub(crate) fn stamp_tree(&mut self, top: &Path) -> io::Result<(Stamp, u64)> {
+    /// Summarizes a tree that is not part of the overlay.
+    pub(crate) fn stamp_tree(&mut self, top: &Path) -> io::Result<TreeSummary> {
         let mut hasher = blake3::Hasher::new();
         let mut bytes = 0;
         let mut add = |path: &Path, node: &Node| {
@@ -130,7 +144,7 @@ impl<'a> Changes<'a> {
         };
         add(Path::new(""), &Node::at(top.to_owned())?)?;
         walk_live(top, &mut add)?;
-        Ok((finish(&hasher), bytes))
+        Ok(TreeSummary { stamp: finish(&hasher), bytes })
     }
 
     fn roots(&self) -> Vec<Place> {
@@ -145,12 +159,12 @@ impl<'a> Changes<'a> {
     }
 
     /// Adds the entries of one directory, and queues its subdirectories.
-    fn read(&mut self, directory: &Directory, left: &mut Vec<Directory>) -> io::Result<()> {
+    fn read(&mut self, directory: &Directory, pending: &mut Vec<Directory>) -> io::Result<()> {
         let parts = self.open(&directory.parts)?;
         let changed = parts.partition_point(|(part, _)| directory.is_whole || part.layer < self.changed);
         let mut names = BTreeSet::<OsString>::new();
         for (_, part) in &parts[..changed] {
-            names.extend(list(&path_of(part), 0)?.0);
+            names.extend(list(&path_of(part), 0)?.names);
         }
         for name in names {
             let path = directory.path.join(&name);
@@ -168,11 +182,11 @@ impl<'a> Changes<'a> {
                 Kind::File
             } else if let Some(origin) = self.host.redirect(node).filter(|_| top.layer == 0) {
                 let parts = [vec![top.clone()], self.follow(&directory.parts, &origin)?].concat();
-                left.push(Directory { path: path.clone(), parts, is_whole: true });
+                pending.push(Directory { path: path.clone(), parts, is_whole: true });
                 Kind::OpaqueDirectory
             } else {
                 let (parts, end) = self.merge(&found);
-                left.push(Directory { path: path.clone(), parts, is_whole: directory.is_whole });
+                pending.push(Directory { path: path.clone(), parts, is_whole: directory.is_whole });
                 if end.is_some_and(|layer| layer < self.changed) {
                     Kind::OpaqueDirectory
                 } else {
@@ -209,7 +223,7 @@ impl<'a> Changes<'a> {
             let Component::Normal(name) = component else {
                 return Err(io::Error::other("a renamed directory has an invalid origin"));
             };
-            parts = self.merge(&find(&self.open(&parts)?, name)?).0;
+            (parts, _) = self.merge(&find(&self.open(&parts)?, name)?);
         }
         Ok(parts)
     }
@@ -241,9 +255,11 @@ impl<'a> Changes<'a> {
         Ok(())
     }
 
+    /// Computes a file's stamp, and advances `newest`.
+    ///
     /// No process can set the change time. The device is left out, because a reboot may renumber it.
     fn stamp(&mut self, metadata: &Metadata) -> Stamp {
-        self.newest = self.newest.max((metadata.ctime(), metadata.ctime_nsec()));
+        self.newest = self.newest.max(ChangeTime { seconds: metadata.ctime(), nanos: metadata.ctime_nsec() });
         let mut hasher = blake3::Hasher::new();
         for time in [metadata.ctime(), metadata.ctime_nsec(), metadata.mtime(), metadata.mtime_nsec()] {
             hasher.update(&time.to_le_bytes());

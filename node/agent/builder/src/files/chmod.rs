@@ -20,7 +20,7 @@ impl Chmod {
     }
 
     /// The mode of the directories that a copy creates for its destination. Only an octal value sets it.
-    pub(crate) fn of_destination(&self) -> Option<u32> {
+    pub(crate) fn destination_mode(&self) -> Option<u32> {
         u32::from_str_radix(&self.0, 8).ok().map(|mode| mode & 0o777)
     }
 

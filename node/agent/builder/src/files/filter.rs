@@ -14,11 +14,11 @@ use crate::image::clean_names;
 pub(crate) struct Filter(Vec<Rules>);
 
 impl Filter {
-    pub(crate) fn of_ignore_file(text: &str) -> io::Result<Self> {
+    pub(crate) fn from_ignore_file(text: &str) -> io::Result<Self> {
         Ok(Self(vec![Rules::parse(text)?]))
     }
 
-    pub(crate) fn of_copy(include: Option<&str>, exclude: &[String]) -> io::Result<Self> {
+    pub(crate) fn for_copy(include: Option<&str>, exclude: &[String]) -> io::Result<Self> {
         // Unlike in `.dockerignore`, an absolute pattern matches nothing.
         let relative = exclude.iter().filter(|pattern| !pattern.trim_start_matches('!').starts_with('/'));
         let mut sets = vec![Rules(relative.map(|pattern| Rule::parse(pattern)).collect::<io::Result<_>>()?)];

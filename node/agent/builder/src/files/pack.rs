@@ -13,6 +13,7 @@ use tar::{EntryType, Header};
 
 use super::chmod::Chmod;
 use super::filter::Filter;
+use super::owner::Owner;
 use super::records::{self, Records, inside, unsupported};
 use super::sparse::Sparse;
 use super::walk::Node;
@@ -25,7 +26,7 @@ pub(crate) const MAX_BYTES: u64 = 64 << 30;
 const STEP_BYTES: u64 = 4 << 20;
 /// The most memory for the names of hard links. Beyond it, a build stores separate files.
 const MAX_LINK_BYTES: usize = 32 << 20;
-/// The same for a commit, which fails beyond it.
+/// The most memory for the names of hard links in a commit, which fails beyond it.
 const MAX_COMMIT_LINK_BYTES: usize = 128 << 20;
 /// The longest path of a commit. With an agent's data directory before it, it must stay within Linux's 4,096 bytes.
 const MAX_COMMIT_PATH_BYTES: usize = 3_584;
@@ -84,7 +85,7 @@ pub(crate) struct PackOptions<'a> {
     /// `None` on a user's machine.
     pub(crate) host: Option<PackHost<'a>>,
     /// Replaces all owners.
-    pub(crate) owner: Option<(u32, u32)>,
+    pub(crate) owner: Option<Owner>,
     pub(crate) chmod: Option<&'a Chmod>,
     pub(crate) omit_times: bool,
     pub(crate) content: Content,
@@ -167,22 +168,22 @@ impl<'a> Packer<'a> {
         let records = match self.container() {
             _ if kind.is_socket() => return Ok(()),
             None if is_device => return Ok(()),
-            None => records::of_build(node),
+            None => records::for_build(node),
             Some(_) if is_device => return Err(unsupported("a device")),
             Some(_) if name.as_os_str().len() > MAX_COMMIT_PATH_BYTES => {
                 return Err(unsupported(&format!("a path of over {MAX_COMMIT_PATH_BYTES} bytes")));
             }
-            Some(container) => records::of_commit(node, container, self.options.content)?,
+            Some(container) => records::for_commit(node, container, self.options.content)?,
         };
         self.entries += 1;
         let root = self.options.host.map_or(0, PackHost::root);
-        let owner =
-            self.options.owner.unwrap_or((inside(metadata.uid(), root), inside(metadata.gid(), root)));
+        let actual_owner = Owner { uid: inside(metadata.uid(), root), gid: inside(metadata.gid(), root) };
+        let owner = self.options.owner.unwrap_or(actual_owner);
         let mode = metadata.mode() & 0o7777;
         let mode = self.options.chmod.map_or(mode, |chmod| chmod.apply(mode, kind.is_dir()));
         let mut header =
             header(owner, mode, if self.options.omit_times { 0 } else { metadata.mtime().max(0) as u64 });
-        let first_name = self.first_name(name, node)?;
+        let first_name = self.record_link(name, node)?;
         if kind.is_file() && first_name.is_none() {
             return self.add_file(header, records, name, node);
         }
@@ -226,7 +227,7 @@ impl<'a> Packer<'a> {
     /// Adds an empty file, such as a whiteout.
     pub(crate) fn add_marker(&mut self, name: &Path) -> io::Result<()> {
         self.entries += 1;
-        self.tar.append_data(&mut header((0, 0), 0, 0), name, io::empty())
+        self.tar.append_data(&mut header(Owner::ROOT, 0, 0), name, io::empty())
     }
 
     /// Later entries will not refer to earlier ones, which they may replace.
@@ -245,8 +246,8 @@ impl<'a> Packer<'a> {
         self.tar.append_pax_extensions(records.iter().map(|(key, value)| (key.as_str(), value.as_slice())))
     }
 
-    /// The name under which the file was added before. Otherwise this one is remembered.
-    fn first_name(&mut self, name: &Path, node: &Node) -> io::Result<Option<PathBuf>> {
+    /// Remembers the first name of a file with hard links. Returns that name if the file was added before.
+    fn record_link(&mut self, name: &Path, node: &Node) -> io::Result<Option<PathBuf>> {
         let metadata = &node.metadata;
         let is_commit = self.container().is_some();
         let can_be_linked =
@@ -280,7 +281,7 @@ impl<'a> Packer<'a> {
             track_writes(&file)?;
         }
         let may_have_holes = is_commit && node.metadata.blocks() * 512 < size;
-        let sparse = if may_have_holes { Sparse::of(&file, size)? } else { None };
+        let sparse = if may_have_holes { Sparse::scan(&file, size)? } else { None };
         let Some(mut sparse) = sparse else {
             self.add_records(&records)?;
             return self.add_content(header, name, &mut &file, size);
@@ -323,7 +324,7 @@ impl<'a> Packer<'a> {
     }
 }
 
-fn header((uid, gid): (u32, u32), mode: u32, mtime: u64) -> Header {
+fn header(Owner { uid, gid }: Owner, mode: u32, mtime: u64) -> Header {
     let mut header = Header::new_gnu();
     header.set_entry_type(EntryType::Regular);
     header.set_uid(uid.into());

@@ -37,6 +37,7 @@ impl Pattern {
             match c {
                 '\\' => regex += &literal(input.next().unwrap_or(c)),
                 ']' if in_class => {
+                    // A set never matches a slash, not even a negated one.
                     regex += "]&&[^/]]";
                     in_class = false;
                 }
@@ -49,6 +50,7 @@ impl Pattern {
                 }
                 '*' if is_path && input.peek() == Some(&'*') => {
                     while input.next_if_eq(&'*').is_some() {}
+                    // `**` matches whole directories, unless it ends the pattern or begins a name.
                     let is_inner = !regex.is_empty() && !regex.ends_with('/') && input.peek().is_some();
                     regex += if input.next_if_eq(&'/').is_some() || is_inner { "(?:.*/)?" } else { ".*" };
                 }

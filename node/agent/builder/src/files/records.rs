@@ -16,14 +16,14 @@ const MAX_ATTRIBUTE_BYTES: usize = 512 << 10;
 pub(super) type Records = std::collections::BTreeMap<String, Vec<u8>>;
 
 /// What a build keeps of a file.
-pub(super) fn of_build(node: &Node) -> Records {
+pub(super) fn for_build(node: &Node) -> Records {
     let found = node.metadata.is_file().then(|| capabilities(&node.path)).flatten();
     found.map(|value| (format!("{ATTRIBUTE}{CAPABILITIES}"), value)).into_iter().collect()
 }
 
 /// What a commit keeps. Fails if the container has set an attribute that a copy would lack.
-pub(super) fn of_commit(node: &Node, container: &Container<'_>, content: Content) -> io::Result<Records> {
-    let mut records = of_build(node);
+pub(super) fn for_commit(node: &Node, container: &Container<'_>, content: Content) -> io::Result<Records> {
+    let mut records = for_build(node);
     let time = format!("{}.{:09}", node.metadata.mtime(), node.metadata.mtime_nsec());
     records.insert("mtime".to_owned(), time.into());
     records.insert(MARK.to_owned(), "1".into());

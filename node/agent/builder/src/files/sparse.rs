@@ -11,7 +11,7 @@ use rustix::io::Errno;
 
 /// Keeps the list below the 1 MiB that readers accept. Later holes are stored as zeros.
 const MAX_PARTS: usize = 40_000;
-const BLOCK: usize = 512;
+const BLOCK_BYTES: usize = 512;
 
 /// Reads as the content of the file's entry.
 pub(super) struct Sparse<'a> {
@@ -24,7 +24,7 @@ pub(super) struct Sparse<'a> {
 
 impl<'a> Sparse<'a> {
     /// `None`: the file has no holes.
-    pub(super) fn of(file: &'a File, size: u64) -> io::Result<Option<Self>> {
+    pub(super) fn scan(file: &'a File, size: u64) -> io::Result<Option<Self>> {
         let mut parts = VecDeque::new();
         let mut end = 0;
         while end < size {
@@ -46,7 +46,7 @@ impl<'a> Sparse<'a> {
         for part in &parts {
             list.extend(format!("{}\n{}\n", part.start, part.end - part.start).bytes());
         }
-        list.resize(list.len().next_multiple_of(BLOCK), 0);
+        list.resize(list.len().next_multiple_of(BLOCK_BYTES), 0);
         let entry_bytes = list.len() as u64 + data;
         Ok(Some(Self { file, list: Cursor::new(list), parts, entry_bytes, hole_bytes: size - data }))
     }

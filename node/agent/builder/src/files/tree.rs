@@ -7,6 +7,7 @@ use std::os::fd::AsRawFd as _;
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf};
 
+use super::owner::Owner;
 use super::pattern::Pattern;
 use super::walk::{Node, walk};
 use crate::host::Host;
@@ -40,6 +41,13 @@ pub(crate) struct Match {
     pub(crate) node: Node,
 }
 
+/// Where a path leads.
+struct Trace {
+    resolved: PathBuf,
+    /// It points beyond the root.
+    is_outside: bool,
+}
+
 impl Tree<'_> {
     /// The host's path for a result of [`Self::resolve`], valid while the tree is open.
     pub(crate) fn host_path(&self, resolved: &Path) -> PathBuf {
@@ -48,27 +56,33 @@ impl Tree<'_> {
 
     /// Returns the equivalent relative path without links and `..`. It need not exist.
     pub(crate) fn resolve(&self, path: &Path) -> io::Result<PathBuf> {
-        Ok(self.trace(path)?.0)
+        Ok(self.trace(path)?.resolved)
     }
 
-    /// Resolves a path, and also returns whether it points beyond the root.
-    fn trace(&self, path: &Path) -> io::Result<(PathBuf, bool)> {
+    /// Resolves a path one name at a time, so that the kernel follows no link.
+    fn trace(&self, path: &Path) -> io::Result<Trace> {
         check_length(path)?;
         let names = |path: &Path| path.iter().rev().map(OsStr::to_owned).collect::<Vec<_>>();
         let mut resolved = PathBuf::new();
-        let mut left = names(path.strip_prefix("/").unwrap_or(path));
+        let mut pending = names(path.strip_prefix("/").unwrap_or(path));
         let mut links = 0;
         let mut visited = 0_usize;
         let mut is_outside = false;
-        while let Some(name) = left.pop() {
+        while let Some(name) = pending.pop() {
             visited += 1;
             if visited.is_multiple_of(STEP_NAMES) {
                 self.check()?;
             }
             match name.as_bytes() {
                 b"." => {}
-                b".." if resolved.pop() => {}
-                b"/" | b".." => (resolved, is_outside) = (PathBuf::new(), true),
+                b".." if resolved.parent().is_some() => {
+                    resolved.pop();
+                }
+                // An absolute link, or `..` at the root, stays at the root.
+                b"/" | b".." => {
+                    resolved = PathBuf::new();
+                    is_outside = true;
+                }
                 _ => match self.node(&resolved.join(&name))?.filter(|node| node.metadata.is_symlink()) {
                     Some(_) if links == MAX_LINKS => {
                         return Err(io::Error::other(format!(
@@ -78,13 +92,13 @@ impl Tree<'_> {
                     }
                     Some(link) => {
                         links += 1;
-                        left.extend(names(&fs::read_link(link.path)?));
+                        pending.extend(names(&fs::read_link(link.path)?));
                     }
                     None => resolved.push(name),
                 },
             }
         }
-        Ok((resolved, is_outside))
+        Ok(Trace { resolved, is_outside })
     }
 
     pub(crate) fn check(&self) -> io::Result<()> {
@@ -118,7 +132,7 @@ impl Tree<'_> {
         if let Some(node) = self.find(path)? {
             return Ok(node);
         }
-        let reason = match (self.is_context, self.trace(path)?.1) {
+        let reason = match (self.is_context, self.trace(path)?.is_outside) {
             (true, true) => "leads outside the build context; move the files into the context",
             (true, false) => "was not found in the build context; check the path and .dockerignore",
             (false, _) => "was not found in that stage or image",
@@ -186,7 +200,7 @@ impl Tree<'_> {
 
     /// Resolves `USER` or `USER:GROUP` as `--chown` does. A number without a group is also the group's id. An unknown
     /// user means root, and an unknown group the user's own. Both are reported to `warn`.
-    pub(crate) fn owner(&self, text: &str, warn: &dyn Fn(&str)) -> io::Result<(u32, u32)> {
+    pub(crate) fn owner(&self, text: &str, warn: &dyn Fn(&str)) -> io::Result<Owner> {
         let (user, group) = text.split_once(':').unwrap_or((text, ""));
         let id_or = |table: &str, name: &str, default: u32| {
             self.id(table, name, 2).map(|id| {
@@ -198,11 +212,14 @@ impl Tree<'_> {
         };
         let uid = id_or("/etc/passwd", user, 0)?;
         let gid = self.id("/etc/passwd", user, 3)?.unwrap_or(0);
-        Ok((uid, if user == text { gid } else { id_or("/etc/group", group, gid)? }))
+        Ok(Owner { uid, gid: if user == text { gid } else { id_or("/etc/group", group, gid)? } })
     }
 
     fn id(&self, table: &str, name: &str, column: usize) -> io::Result<Option<u32>> {
-        if let Ok(id) = if matches!(name, "" | "root") { Ok(0) } else { name.parse() } {
+        if matches!(name, "" | "root") {
+            return Ok(Some(0));
+        }
+        if let Ok(id) = name.parse() {
             return Ok(Some(id));
         }
         let text = self.read_text(Path::new(table))?;

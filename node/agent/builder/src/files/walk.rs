@@ -95,7 +95,7 @@ fn walk_with(
     let list = |relative: &Path, listed| open(relative).and_then(|(path, _open)| list(&path, listed));
     let mut levels = vec![list(Path::new(""), 0)?];
     let mut parent = PathBuf::new();
-    while let Some((names, listed)) = levels.last_mut() {
+    while let Some(Listing { names, bytes: listed }) = levels.last_mut() {
         let Some(name) = names.pop() else {
             levels.pop();
             parent.pop();
@@ -104,7 +104,8 @@ fn walk_with(
         let relative = parent.join(&name);
         let entered = open(&parent).and_then(|(directory, _open)| {
             let node = Node::at(directory.join(name))?;
-            (visit(&relative, &node)? && node.metadata.is_dir()).then(|| list(&relative, *listed)).transpose()
+            let may_enter = visit(&relative, &node)?;
+            (may_enter && node.metadata.is_dir()).then(|| list(&relative, *listed)).transpose()
         });
         if let Some(level) =
             entered.map_err(|error| because(format_args!("{:.200}", relative.to_string_lossy()), &error))?
@@ -116,8 +117,15 @@ fn walk_with(
     Ok(())
 }
 
-/// The names in a directory in reverse order, and their memory added to `listed`.
-pub(super) fn list(directory: &Path, mut listed: usize) -> io::Result<(Vec<OsString>, usize)> {
+pub(super) struct Listing {
+    /// In reverse order, so that the next one can be popped.
+    pub(super) names: Vec<OsString>,
+    /// The memory for these names, and for those of the directories above.
+    bytes: usize,
+}
+
+/// Lists a directory. `listed` is the memory that the listings above it take.
+pub(super) fn list(directory: &Path, mut listed: usize) -> io::Result<Listing> {
     let mut names = Vec::new();
     for entry in fs::read_dir(directory)? {
         let name = entry?.file_name();
@@ -128,7 +136,7 @@ pub(super) fn list(directory: &Path, mut listed: usize) -> io::Result<(Vec<OsStr
         names.push(name);
     }
     names.sort_unstable_by(|a, b| b.cmp(a));
-    Ok((names, listed))
+    Ok(Listing { names, bytes: listed })
 }
 
 /// The approximate space that a tree takes.

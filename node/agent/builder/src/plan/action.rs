@@ -5,6 +5,7 @@ use std::path::Path;
 use serde::Serialize;
 
 use crate::files::Chmod;
+use crate::files::Owner;
 use crate::host::Repository;
 
 /// A tree of files.
@@ -157,12 +158,12 @@ pub(crate) enum Sharing {
 /// The owner, as container ids, and the mode of a new file.
 #[derive(Clone, Copy, Debug, Serialize)]
 pub(crate) struct Access {
-    pub(crate) owner: (u32, u32),
+    pub(crate) owner: Owner,
     pub(crate) mode: u32,
 }
 
 impl Access {
     pub(crate) const fn root(mode: u32) -> Self {
-        Self { owner: (0, 0), mode }
+        Self { owner: Owner::ROOT, mode }
     }
 }

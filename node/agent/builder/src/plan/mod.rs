@@ -86,8 +86,9 @@ pub(crate) fn plan(recipe: &BuildRecipe, images: Option<Images<'_>>) -> Result<P
         planned: Vec::new(),
     };
     let target = planner.stage(planner.target(&recipe.target)?)?;
-    let mut metadata = std::mem::take(&mut planner.planned[target].1.metadata);
+    let mut metadata = std::mem::take(&mut planner.planned[target].scope.metadata);
     metadata.created = globals.source_date();
+    // Proxy variables and a valid source date take effect without an `ARG`.
     let mut unused_args: BTreeSet<String> = recipe
         .args
         .keys()
@@ -102,7 +103,7 @@ pub(crate) fn plan(recipe: &BuildRecipe, images: Option<Images<'_>>) -> Result<P
         }
     }
     Ok(Plan {
-        stages: planner.planned.into_iter().map(|(stage, _)| stage).collect(),
+        stages: planner.planned.into_iter().map(|planned| planned.stage).collect(),
         metadata,
         unused_args,
         image_names: planner.image_names,
@@ -152,18 +153,24 @@ struct Planner<'a> {
     entered: Vec<usize>,
     /// The position in `planned` of each definition.
     positions: BTreeMap<usize, usize>,
-    planned: Vec<(Stage, Scope)>,
+    planned: Vec<PlannedStage>,
+}
+
+struct PlannedStage {
+    stage: Stage,
+    /// The state after its last instruction.
+    scope: Scope,
 }
 
 impl Planner<'_> {
     /// The last stage with this name among the first `count`.
-    fn named_within(&self, name: &str, count: usize) -> Option<usize> {
+    fn find_stage_within(&self, name: &str, count: usize) -> Option<usize> {
         let name = Some(name.to_lowercase());
         self.definitions[..count].iter().rposition(|stage| stage.name == name)
     }
 
-    fn named(&self, name: &str) -> Option<usize> {
-        self.named_within(name, self.definitions.len())
+    fn find_stage(&self, name: &str) -> Option<usize> {
+        self.find_stage_within(name, self.definitions.len())
     }
 
     /// The directory or image that the caller has put in place of a name.
@@ -187,7 +194,7 @@ impl Planner<'_> {
 
     fn target(&self, name: &str) -> Result<usize> {
         let names: Vec<&str> = self.definitions.iter().filter_map(|stage| stage.name.as_deref()).collect();
-        match self.named(name) {
+        match self.find_stage(name) {
             Some(index) => Ok(index),
             None if name.is_empty() => Ok(self.definitions.len() - 1),
             None => bail!("the target stage {name:?} does not exist; the named stages are {names:?}"),
@@ -215,7 +222,7 @@ impl Planner<'_> {
             Some(context) => (context, &statements[..0]),
             None => (self.base(index).map_err(|error| error.at(line))?, &statements[1..]),
         };
-        let triggers = Statement::of_triggers(&std::mem::take(&mut scope.metadata.config.on_build), line)?;
+        let triggers = Statement::parse_triggers(&std::mem::take(&mut scope.metadata.config.on_build), line)?;
         let globals = self.globals;
         let mut steps = vec![Step { line, text: from.text.clone(), action: Action::Configure }];
         if let Origin::Context(_) = base {
@@ -240,7 +247,7 @@ impl Planner<'_> {
         self.entered.pop();
         self.triggers.extend(triggers.into_iter().filter(|trigger| trigger.keyword == "ARG"));
         self.positions.insert(index, self.planned.len());
-        self.planned.push((Stage { name, base, steps }, scope));
+        self.planned.push(PlannedStage { stage: Stage { name, base, steps }, scope });
         Ok(self.planned.len() - 1)
     }
 
@@ -264,9 +271,10 @@ impl Planner<'_> {
                 definition.base
             );
         }
-        let (origin, scope) = if let Some(earlier) = self.named_within(&name, index) {
+        // Unlike `--from`, `FROM` can name only an earlier stage.
+        let (origin, scope) = if let Some(earlier) = self.find_stage_within(&name, index) {
             let position = self.stage(earlier)?;
-            (Origin::Stage(position), self.planned[position].1.inherit())
+            (Origin::Stage(position), self.planned[position].scope.inherit())
         } else if name == "scratch" {
             (Origin::Scratch, Scope::empty())
         } else if let Some(context) = self.named_context(&name)? {
@@ -287,7 +295,7 @@ impl Planner<'_> {
         if let Some((context, _)) = self.named_context(name)? {
             return Ok(context);
         }
-        match self.named(name).or_else(|| name.parse().ok()) {
+        match self.find_stage(name).or_else(|| name.parse().ok()) {
             Some(index) if index < self.definitions.len() => self.stage(index).map(Origin::Stage),
             Some(index) => bail!("stage {index} does not exist; stages are numbered from 0"),
             None if name == "scratch" => Ok(Origin::Scratch),

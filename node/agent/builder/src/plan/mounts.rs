@@ -6,6 +6,7 @@ use std::path::Path;
 use super::action::{Access, CacheMount, MountKind, Origin, RunMount, Sharing};
 use crate::dockerfile::{Expander, parse_boolean};
 use crate::error::{Result, bail};
+use crate::files::Owner;
 use crate::image::{Config, clean_names};
 
 /// The directories that the OCI runtime mounts.
@@ -165,7 +166,7 @@ impl<'a> Options<'a> {
                 .or_else(|_| bail!("{key}={text} is not a number in base {radix}"))
         };
         Ok(Access {
-            owner: (number("uid", 10, 0)?, number("gid", 10, 0)?),
+            owner: Owner { uid: number("uid", 10, 0)?, gid: number("gid", 10, 0)? },
             mode: number("mode", 8, mode)? & 0o7777,
         })
     }

@@ -3,6 +3,7 @@
 use serde_json::{Value, json};
 
 use super::scope::{Globals, Scope};
+use crate::dockerfile::Clause;
 use crate::dockerfile::{Budget, Statement, json_form, split_keyword};
 use crate::error::{Result, bail};
 use crate::image::Config;
@@ -65,6 +66,7 @@ pub(super) fn apply(statement: &Statement, scope: &mut Scope, globals: &Globals<
         "ENTRYPOINT" => {
             let config = &mut scope.metadata.config;
             config.entrypoint = json_form(text)?.unwrap_or_else(|| config.in_shell(text));
+            // An inherited `CMD` holds the arguments of the base's entry point.
             if !scope.has_own_cmd {
                 config.cmd.clear();
             }
@@ -104,7 +106,7 @@ fn expose(word: &str, config: &mut Config, budget: &Budget) -> Result<()> {
 }
 
 fn healthcheck(statement: &Statement) -> Result<Value> {
-    let (kind, command) = split_keyword(&statement.arguments);
+    let Clause { keyword: kind, arguments: command } = split_keyword(&statement.arguments);
     let mut value = match (&*kind, json_form(command)?) {
         ("NONE", _) if command.is_empty() => return Ok(json!({"Test": ["NONE"]})),
         ("CMD", Some(args)) if !args.is_empty() => json!({"Test": ([vec!["CMD".to_owned()], args].concat())}),

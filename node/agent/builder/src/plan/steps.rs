@@ -136,7 +136,8 @@ impl Evaluator<'_> {
         if exclude.len() > MAX_EXCLUDES {
             bail!("{keyword} has more than {MAX_EXCLUDES} --exclude flags; use wildcards or .dockerignore");
         }
-        Filter::of_copy(None, &exclude)?;
+        // This finds an invalid pattern before the first step runs.
+        Filter::for_copy(None, &exclude)?;
         let destination = self.words.word(&destination)?;
         let chmod = self.flag("chmod")?.as_deref().map(Chmod::parse).transpose()?;
         Ok(CopyFiles {
