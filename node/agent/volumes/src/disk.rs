@@ -27,11 +27,12 @@ pub(crate) async fn execute(host: &Arc<Host>, stores: &Stores, running: &Running
             let repair = repair(host, stores, running, &step);
             running.cancel.run_until_cancelled(repair).await.ok_or(Fault::Cancelled)?
         }
-        step => Ok(blocking(host, move |host| host.execute(&step)).await?),
+        step => Ok(on_host(host, move |host| host.execute(&step)).await?),
     }
 }
 
-async fn blocking<T: Send + 'static>(
+/// Runs `work` on the blocking pool. A panic in it fails only the step.
+async fn on_host<T: Send + 'static>(
     host: &Arc<Host>,
     work: impl FnOnce(&Host) -> anyhow::Result<T> + Send + 'static,
 ) -> anyhow::Result<T> {
@@ -49,25 +50,14 @@ async fn upload(
     let target = step.target()?;
     let path = step.snapshot.file.path();
     let mut resume = step.resume.lock().await;
-    let upload = if let Some(upload) = resume.take() {
-        upload
-    } else {
-        let parent = step.purpose.parent.clone();
-        let snapshot = path.to_owned();
-        let changed = blocking(host, move |host| {
-            Ok(parent.and_then(|parent| host.changes(&image_id(&parent), &snapshot)))
-        });
-        let upload = sandkeeper_store::Upload::new(target, path, step.purpose.parent.clone())
-            .with_label(step.label()?);
-        let upload = if step.purpose.is_repair() { upload.reading_parent() } else { upload };
-        match changed.await? {
-            Some(changed) => upload.with_changed(changed),
-            None => upload,
-        }
+    // An upload outlives its attempt, so that the next one sends only what is missing.
+    let upload = match resume.take() {
+        Some(upload) => upload,
+        None => begin_upload(host, &step, target).await?,
     };
     let upload = resume.insert(upload);
     let transfer = async {
-        let store = stores.marked(&running.store_url, &step.purpose.cluster_id).await?;
+        let store = stores.open_marked(&running.store_url, &step.purpose.cluster_id).await?;
         Ok::<_, Fault>(store.scoped(step.purpose.parent.as_ref()).upload(upload, &running.progress).await?)
     };
     let stored = running.cancel.run_until_cancelled(transfer).await.ok_or(Fault::Cancelled)??;
@@ -89,11 +79,33 @@ async fn upload(
     );
     let image = image_of(&checkpoint);
     let snapshot = path.to_owned();
-    let kept = blocking(host, move |host| host.keep(&snapshot, &image)).await;
+    // The checkpoint is stored, so a failure to cache its image does not fail the step.
+    let kept = on_host(host, move |host| host.cache_checkpoint(&snapshot, &image)).await;
     if let Err(error) = &kept {
         tracing::warn!(volume = step.record.name, "cannot cache the checkpoint: {error:#}");
     }
     Ok(Outcome::Uploaded { checkpoint: Some(checkpoint), kept: kept.is_ok(), parent_damage })
+}
+
+async fn begin_upload(
+    host: &Arc<Host>,
+    step: &Upload,
+    target: Target,
+) -> anyhow::Result<sandkeeper_store::Upload> {
+    let path = step.snapshot.file.path();
+    let mut upload =
+        sandkeeper_store::Upload::new(target, path, step.purpose.parent.clone()).with_label(step.label()?);
+    if step.purpose.is_repair() {
+        upload = upload.reading_parent();
+    }
+    let parent = step.purpose.parent.clone();
+    let snapshot = path.to_owned();
+    let changed =
+        on_host(host, move |host| Ok(parent.and_then(|parent| host.changes(&image_id(&parent), &snapshot))));
+    Ok(match changed.await? {
+        Some(changed) => upload.with_changed(changed),
+        None => upload,
+    })
 }
 
 async fn verify(
@@ -103,21 +115,24 @@ async fn verify(
     reads_data: bool,
 ) -> Result<Outcome, Fault> {
     let check = async {
-        let store = stores.marked(&running.store_url, &running.cluster_id).await?;
+        let store = stores.open_marked(&running.store_url, &running.cluster_id).await?;
         let mut verifier = Verifier::new(&store).reading(move |_| reads_data, &running.progress);
         for checkpoint in checkpoints {
             // A control node also checks a checkpoint that this agent may not read.
             let scoped = store.clone().scoped(Some(checkpoint));
             match scoped.check_remotely().await? {
                 Some(Checked { damage: Some(damage), .. }) => {
-                    return Err(Fault::DamagedAmong(checkpoint.name.clone(), damage));
+                    return Err(Fault::DamagedAmong { checkpoint: checkpoint.name.clone(), reason: damage });
                 }
                 Some(Checked { readable, .. }) if !(readable && reads_data) => continue,
                 _ => {}
             }
             match verifier.check(checkpoint).await {
                 Err(error) if error.is_damage() => {
-                    return Err(Fault::DamagedAmong(checkpoint.name.clone(), error.to_string()));
+                    return Err(Fault::DamagedAmong {
+                        checkpoint: checkpoint.name.clone(),
+                        reason: error.to_string(),
+                    });
                 }
                 checked => checked?,
             }
@@ -132,7 +147,7 @@ async fn check_parent(stores: &Stores, running: &Running, step: &Upload) -> Resu
     let mut parent_damage = None;
     if let Some(parent) = step.purpose.parent.as_ref().filter(|_| !planted(Bug::StoreNotChecked)) {
         match verify(stores, running, std::slice::from_ref(parent), false).await {
-            Err(Fault::DamagedAmong(_, reason)) => parent_damage = Some(reason),
+            Err(Fault::DamagedAmong { reason, .. }) => parent_damage = Some(reason),
             checked => drop(checked?),
         }
     }
@@ -148,7 +163,7 @@ async fn repair(
 ) -> Result<Outcome, Fault> {
     let Repair { order, checkpoint, .. } = step;
     let damaged = reference(checkpoint);
-    let store = stores.marked(&running.store_url, &running.cluster_id).await?;
+    let store = stores.open_marked(&running.store_url, &running.cluster_id).await?;
     let store = store.scoped(Some(&damaged));
     if store.check_remotely().await?.is_some_and(|checked| !checked.readable) {
         let why = "cannot repair the checkpoint through the control nodes, because this agent did not have its volume last; \
@@ -156,13 +171,13 @@ async fn repair(
         return Err(Fault::Failed(MountError::Volume(why.to_owned())));
     }
     let cloned = step.clone();
-    let sources = blocking(host, move |host| host.repair_sources(&cloned)).await?;
+    let sources = on_host(host, move |host| host.repair_sources(&cloned)).await?;
     let assembled = Arc::new(host.temp_file());
     let image = match store.describe(&damaged).await {
         Ok(described) => {
             let target = assembled.clone();
             let bytes = if sources.exact.is_some() { 0 } else { described.data_bytes };
-            blocking(host, move |host| host.reserve(&target, bytes, None)).await?;
+            on_host(host, move |host| host.reserve(&target, bytes, None)).await?;
             let bases: Vec<_> = sources.exact.iter().chain(&sources.others).map(TempFile::path).collect();
             store.assemble(&damaged, assembled.path(), &bases, &running.progress).await?;
             assembled.path()
@@ -211,10 +226,10 @@ async fn download(
     let file = Arc::new(host.temp_file());
     let base = base.map(|copy_id| host.image(copy_id));
     let transfer = async {
-        let store = stores.get(&running.store_url).await?.scoped(Some(&checkpoint));
+        let store = stores.open(&running.store_url).await?.scoped(Some(&checkpoint));
         let bytes = store.describe(&checkpoint).await?.data_bytes;
         let target = file.clone();
-        let reserved = blocking(host, move |host| host.reserve(&target, bytes, headroom)).await;
+        let reserved = on_host(host, move |host| host.reserve(&target, bytes, headroom)).await;
         reserved.map_err(|error| match headroom {
             Some(_) => Fault::NoSpace(format!("{error:#}")),
             None => error.into(),
@@ -224,12 +239,12 @@ async fn download(
     match running.cancel.run_until_cancelled(transfer).await.ok_or(Fault::Cancelled)? {
         // An object missing from a different store is not damage.
         Err(Fault::Damaged(error))
-            if stores.marked(&running.store_url, &running.cluster_id).await.is_err() =>
+            if stores.open_marked(&running.store_url, &running.cluster_id).await.is_err() =>
         {
             return Err(Fault::Failed(MountError::Volume(error)));
         }
         downloaded => drop(downloaded?),
     }
-    blocking(host, move |host| host.keep(file.path(), &image_id(&checkpoint))).await?;
+    on_host(host, move |host| host.cache_checkpoint(file.path(), &image_id(&checkpoint))).await?;
     Ok(Outcome::Done)
 }

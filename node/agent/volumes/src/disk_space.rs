@@ -65,7 +65,7 @@ pub(crate) struct Shortfall {
 }
 
 impl Shortfall {
-    pub(crate) fn of(space: Space) -> Self {
+    pub(crate) fn new(space: Space) -> Self {
         Self {
             bytes: space.lacking(Level::CachedVolumes, 0),
             urgent_bytes: space.lacking(Level::UnreadVolumes, 0),
@@ -111,7 +111,7 @@ impl Space {
         })
     }
 
-    /// The same, but the operator's reserve does not count as free.
+    /// This measurement, with the operator's reserve no longer counted as free.
     pub fn outside(self, reserve: Reserve) -> Self {
         Self { free: reserve.usable(self.free, self.total), ..self }
     }

@@ -16,10 +16,11 @@ use crate::config::Config;
 use crate::error::MountError;
 use crate::host::Overflow;
 use crate::host::{self, Host, Kernel};
+use crate::plan::MountWait;
 use crate::plan::{Access, Inventory, Scope, State};
 use crate::reconcile::Shared;
 use crate::simulated;
-use crate::startup::{self, Pending, Startup};
+use crate::startup::{self, DeferredPlan, Pending, Startup};
 use crate::step::Mounted;
 use crate::transfer::Stores;
 
@@ -45,11 +46,14 @@ impl std::fmt::Debug for Volumes {
 }
 
 /// Withdraws a call of `mount` when its future is dropped.
-struct Ticket<'a>(&'a Shared, u64);
+struct Ticket<'a> {
+    shared: &'a Shared,
+    number: u64,
+}
 
 impl Drop for Ticket<'_> {
     fn drop(&mut self) {
-        self.0.update(|state| state.remove_waiter(self.1));
+        self.shared.update(|state| state.remove_waiter(self.number));
     }
 }
 
@@ -78,7 +82,8 @@ impl Volumes {
     async fn recover(host: Arc<Host>, capacity: u64, store_url: Option<String>) -> Self {
         let (state, pending) = match startup::recover(&host, capacity).await {
             Ok(state) => (state, None),
-            Err(reason) => {
+            Err(error) => {
+                let reason = error.to_string();
                 tracing::warn!(reason, "volumes are not ready yet; retrying in the background");
                 let empty = State::new(capacity, Vec::new(), None, Instant::now());
                 (empty, Some(Pending { reason, ..Pending::default() }))
@@ -118,7 +123,8 @@ impl Volumes {
     /// that were found mounted are released.
     pub fn recovered(&self, in_use: impl IntoIterator<Item = (String, i64)>) {
         let in_use: Vec<_> = in_use.into_iter().collect();
-        if !self.startup.defer(|pending| pending.in_use = Some(in_use.clone())) {
+        let is_deferred = self.startup.defer(|pending| pending.in_use = Some(in_use.clone()));
+        if !is_deferred {
             self.shared.update(|state| state.recovered(&in_use));
         }
     }
@@ -131,7 +137,10 @@ impl Volumes {
     /// Replaces the plan, or the part that a partial plan names. When this returns, the inventory has no offer that the plan
     /// has made obsolete. A plan must be complete while the manager [is recovering](Self::is_recovering).
     pub fn apply(&self, cluster_id: &str, mut plan: VolumePlan) {
-        if self.startup.defer(|pending| pending.plan = Some((cluster_id.to_owned(), plan.clone()))) {
+        let is_deferred = self.startup.defer(|pending| {
+            pending.plan = Some(DeferredPlan { cluster_id: cluster_id.to_owned(), plan: plan.clone() })
+        });
+        if is_deferred {
             return;
         }
         self.shared.update(|state| {
@@ -205,20 +214,22 @@ impl Volumes {
         }
         let shared = &*self.shared;
         let mut passes = shared.passes.subscribe();
-        let ticket = Ticket(shared, shared.update(|state| state.add_waiter(volume_id, attachment, access)));
-        let mut most_bytes = 0;
-        let mut progressed = Instant::now();
+        let number = shared.update(|state| state.add_waiter(volume_id, attachment, access));
+        let ticket = Ticket { shared, number };
+        let mut furthest_bytes = 0;
+        let mut last_progress = Instant::now();
         loop {
             {
                 let mut state = shared.state.lock();
-                if let Some(result) = state.take_result(ticket.1) {
+                if let Some(result) = state.take_result(ticket.number) {
                     return result;
                 }
-                let (reason, bytes) = state.waits_for(volume_id).unwrap_or_default();
-                if bytes > most_bytes || state.is_working_for(volume_id) {
-                    most_bytes = bytes.max(most_bytes);
-                    progressed = Instant::now();
-                } else if progressed.elapsed() >= STALL_TIMEOUT {
+                let MountWait { reason, downloaded_bytes: bytes } =
+                    state.waits_for(volume_id).unwrap_or_default();
+                if bytes > furthest_bytes || state.is_working_for(volume_id) {
+                    furthest_bytes = bytes.max(furthest_bytes);
+                    last_progress = Instant::now();
+                } else if last_progress.elapsed() >= STALL_TIMEOUT {
                     return Err(MountError::Machine(format!("no progress for 10 minutes while {reason}")));
                 }
             }
@@ -251,24 +262,32 @@ impl Volumes {
 
     /// Describes what the mount of a volume waits for. `None` if nothing delays it.
     pub fn waits_for(&self, volume_id: &str) -> Option<String> {
-        self.startup.reason().or_else(|| Some(self.shared.state.lock().waits_for(volume_id)?.0))
+        self.startup.reason().or_else(|| Some(self.shared.state.lock().waits_for(volume_id)?.reason))
     }
 
     /// Reports that the sandbox and its own mounts of the volume are gone. The call is idempotent.
     pub fn release(&self, volume_id: &str, attachment: i64) {
         let forget = |pending: &mut Pending| {
             if let Some(in_use) = &mut pending.in_use {
-                in_use.retain(|used| (used.0.as_str(), used.1) != (volume_id, attachment));
+                in_use.retain(|(used_id, used_attachment)| {
+                    used_id != volume_id || *used_attachment != attachment
+                });
             }
         };
-        if !self.startup.defer(forget) {
+        let is_deferred = self.startup.defer(forget);
+        if !is_deferred {
             self.shared.update(|state| state.release(volume_id, attachment));
         }
     }
 
     /// Stops the transfers and unmounts what is not in use. Uploads resume at the next start.
     pub async fn shutdown(&self) {
-        if self.stop.is_cancelled() || self.startup.defer(|_| self.stop.cancel()) {
+        if self.stop.is_cancelled() {
+            return;
+        }
+        // A manager that is still recovering has started no step, so it can stop at once.
+        let was_recovering = self.startup.defer(|_| self.stop.cancel());
+        if was_recovering {
             return;
         }
         let mut passes = self.shared.passes.subscribe();

@@ -12,8 +12,9 @@ use tokio_util::sync::CancellationToken;
 use crate::guest_sync::GuestSync;
 use crate::host::Host;
 use crate::plan::{Inventory, Running, Scope, State};
+use crate::plan::{PlannedStore, overwrite};
 use crate::step::{Fault, Step};
-use crate::store_check::{self, PlannedStore};
+use crate::store_check;
 use crate::transfer::Stores;
 use crate::{disk, simulated};
 
@@ -29,7 +30,7 @@ pub(crate) struct Shared {
     pub host: Option<Arc<Host>>,
     pub guest_sync: GuestSync,
     pub stores: Stores,
-    planned_store: watch::Sender<PlannedStore>,
+    planned_store: watch::Sender<Option<PlannedStore>>,
     wake: Notify,
     /// Signals each pass of the planner.
     pub passes: watch::Sender<()>,
@@ -67,22 +68,22 @@ impl Shared {
         let mut unreported = self.unreported.lock();
         self.inventory.send_if_modified(|inventory| state.update_inventory(inventory, &mut unreported));
         if state.is_review() {
-            replace_if_changed(&self.planned_store, state.planned_store());
+            let planned = state.planned_store();
+            self.planned_store.send_if_modified(|store| overwrite(store, planned));
             self.publish_status(state);
         }
     }
 
     fn publish_status(&self, state: &State) {
         let activities = state.status().activities;
-        self.status.send_if_modified(|status| {
-            std::mem::replace(&mut status.activities, activities) != status.activities
-        });
+        self.status.send_if_modified(|status| overwrite(&mut status.activities, activities));
     }
 
+    /// Runs a pass of the planner whenever the state changes or a timer is due, until `stop` is cancelled.
     pub(crate) async fn reconcile(self: Arc<Self>, stop: CancellationToken) {
         let mut checks =
             Box::pin(store_check::run(&self.stores, self.planned_store.subscribe(), &self.status));
-        let mut status_due = None;
+        let mut status_due: Option<Instant> = None;
         loop {
             let now = Instant::now();
             let deadline = {
@@ -91,9 +92,11 @@ impl Shared {
                     tokio::spawn(self.clone().run(running));
                 }
                 self.publish(&state);
-                if status_due.take_if(|at| *at <= now).is_some() {
+                if status_due.is_some_and(|at| at <= now) {
+                    status_due = None;
                     self.publish_status(&state);
                 }
+                // A transfer makes progress without waking the planner.
                 if state.has_running_steps() {
                     status_due.get_or_insert(now + STATUS_INTERVAL);
                 }
@@ -133,12 +136,4 @@ impl Shared {
             tracing::warn!(?step, error, "a volume operation failed");
         }
     }
-}
-
-fn replace_if_changed<T: PartialEq>(sender: &watch::Sender<T>, new: T) {
-    sender.send_if_modified(|current| {
-        let has_changed = *current != new;
-        *current = new;
-        has_changed
-    });
 }

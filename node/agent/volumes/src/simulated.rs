@@ -2,14 +2,13 @@
 //!
 //! A checkpoint repeats the data of its parent, so a real volume that passes through such an agent loses nothing.
 
-use std::time::SystemTime;
-
 use sandkeeper_proto::v1::VolumePlan;
+use sandkeeper_system::unix_time;
 
 use crate::plan::Running;
 use crate::step::{Capture, Fault, Mounted, Outcome, Snapshot, Step};
 use crate::temp_file::TempFile;
-use crate::transfer::{Stores, unix_nanos};
+use crate::transfer::Stores;
 
 /// The capacity of a simulated agent that has no setting for it.
 pub(crate) const DEFAULT_CAPACITY: u64 = 1 << 40;
@@ -32,7 +31,7 @@ pub(crate) async fn execute(stores: &Stores, running: &Running) -> Result<Outcom
         }
         Step::Capture(capture) if capture.clean_at.is_some() || is_parent(capture) => Outcome::Unchanged,
         Step::Capture(capture) => Outcome::Captured(Snapshot {
-            time: unix_nanos(SystemTime::now()),
+            time: unix_time::now_nanos(),
             used_bytes: capture.record.used_bytes,
             clean_at: capture.mounted.then_some(0),
             ..Snapshot::default()
@@ -45,12 +44,12 @@ pub(crate) async fn execute(stores: &Stores, running: &Running) -> Result<Outcom
             let unrecorded = upload.record.matches.as_ref().filter(|_| stores.relay.get().is_none());
             let parent = upload.purpose.parent.as_ref().or(unrecorded);
             let target = upload.target()?;
-            let store = stores.marked(&running.store_url, &upload.purpose.cluster_id).await?;
+            let store = stores.open_marked(&running.store_url, &upload.purpose.cluster_id).await?;
             let stored = store.scoped(parent).republish(target, parent, upload.record.size_bytes).await?;
             Outcome::Uploaded { checkpoint: Some(upload.checkpoint(stored)), kept: true, parent_damage: None }
         }
         Step::Download(download) => {
-            let store = stores.get(&running.store_url).await?.scoped(Some(&download.checkpoint));
+            let store = stores.open(&running.store_url).await?.scoped(Some(&download.checkpoint));
             store.describe(&download.checkpoint).await?;
             Outcome::Done
         }

@@ -17,26 +17,31 @@ use crate::plan::{LocalCopy, State};
 use crate::reconcile::Shared;
 
 /// The delay between attempts.
-const RETRY: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// The bound on the error of an attempt. The status repeats it for each assignment.
 const MAX_ERROR_CHARS: usize = 350;
 
-/// A recovery that has not succeeded yet, and what the manager has been told meanwhile.
+/// A recovery that has not succeeded yet, and the calls that wait for it.
 #[derive(Default)]
 pub(crate) struct Pending {
     /// What the volumes wait for.
     pub reason: String,
-    /// The cluster id and the newest plan.
-    pub plan: Option<(String, VolumePlan)>,
+    /// The newest plan.
+    pub plan: Option<DeferredPlan>,
     /// The attachments that sandboxes use, once the runtime has named them.
     pub in_use: Option<Vec<(String, i64)>>,
+}
+
+pub(crate) struct DeferredPlan {
+    pub cluster_id: String,
+    pub plan: VolumePlan,
 }
 
 impl Pending {
     fn status(&self) -> VolumeStatus {
         let direction = TransferDirection::Upload.into();
         let transfer = Transfer { direction, error: self.reason.clone(), ..Transfer::default() };
-        let assignments = self.plan.iter().flat_map(|(_, plan)| &plan.assignments);
+        let assignments = self.plan.iter().flat_map(|deferred| &deferred.plan.assignments);
         let activities = assignments.map(|assignment| VolumeActivity {
             id: assignment.volume_id.clone(),
             transfer: Some(transfer.clone()),
@@ -47,15 +52,15 @@ impl Pending {
 }
 
 /// Makes one attempt. Returns the planner's first state, or what the volumes wait for.
-pub(crate) async fn recover(host: &Arc<Host>, capacity: u64) -> Result<State, String> {
+pub(crate) async fn recover(host: &Arc<Host>, capacity: u64) -> anyhow::Result<State> {
     let host = host.clone();
     let attempt = async { try_blocking(move || host.recover()).await? };
     let found = attempt.await.map_err(|error| {
         let error: String = format!("{error:#}").chars().take(MAX_ERROR_CHARS).collect();
-        format!("recovering the agent's volumes: {error}")
+        anyhow::anyhow!("recovering the agent's volumes: {error}")
     })?;
     let now = Instant::now();
-    let copies = found.copies.into_iter().map(|(record, mounted)| LocalCopy::new(record, mounted, now));
+    let copies = found.copies.into_iter().map(|copy| LocalCopy::new(copy.record, copy.is_mounted, now));
     Ok(State::new(capacity, copies.collect(), found.images, now))
 }
 
@@ -94,11 +99,14 @@ impl Startup {
 
     /// Retries the recovery until it succeeds, and then runs the planner.
     pub(crate) async fn run(self, capacity: u64, stop: CancellationToken) {
-        while let (Some(previous), Some(host)) = (self.reason(), &self.shared.host) {
-            if stop.run_until_cancelled(tokio::time::sleep(RETRY)).await.is_none() {
-                return host.unlock();
+        while let Some(previous) = self.reason()
+            && let Some(host) = &self.shared.host
+        {
+            if stop.run_until_cancelled(tokio::time::sleep(RETRY_DELAY)).await.is_none() {
+                host.unlock();
+                return;
             }
-            match recover(host, capacity).await {
+            match recover(host, capacity).await.map_err(|error| error.to_string()) {
                 Ok(state) => self.finish(state, &stop),
                 Err(reason) if reason != previous => {
                     tracing::warn!(reason, "volumes are not ready yet; retrying");
@@ -119,7 +127,7 @@ impl Startup {
             if let Some(in_use) = in_use {
                 recovered.recovered(&in_use);
             }
-            if let Some((cluster_id, plan)) = plan {
+            if let Some(DeferredPlan { cluster_id, plan }) = plan {
                 recovered.apply(&cluster_id, plan);
             }
             let mut state = self.shared.state.lock();

@@ -54,7 +54,13 @@ pub(crate) enum Step {
     /// Deletes a checkpoint image.
     Evict(String),
     /// Renames checkpoint images from their digests, by which release 0.2.0 names them, to their ids.
-    Rename(Vec<(String, String)>),
+    Rename(Vec<ImageRename>),
+}
+
+#[derive(Clone, Debug)]
+pub(crate) struct ImageRename {
+    pub digest: String,
+    pub id: String,
 }
 
 /// Where the data of a new copy comes from.
@@ -224,8 +230,11 @@ pub(crate) enum Fault {
     NoSpace(String),
     /// The cluster's store lacks a part of a checkpoint. A mount that depends on the step fails.
     Damaged(String),
-    /// The same for the checkpoint with this name, in a step that checks several.
-    DamagedAmong(String, String),
+    /// The store lacks a part of the checkpoint with this name, in a step that checks several.
+    DamagedAmong {
+        checkpoint: String,
+        reason: String,
+    },
     /// A mount that depends on the step fails.
     Failed(MountError),
     Cancelled,

@@ -8,6 +8,7 @@ use sandkeeper_proto::v1::VolumeStatus;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
+use crate::plan::{PlannedStore, overwrite};
 use crate::step::Fault;
 use crate::transfer::Stores;
 
@@ -20,13 +21,10 @@ const GRACE: Duration = Duration::from_millis(500);
 /// A check that takes longer is reported as failed.
 const DEADLINE: Duration = Duration::from_secs(10);
 
-/// The store's URL and the cluster id, if the plan names a store.
-pub(crate) type PlannedStore = Option<(String, String)>;
-
 /// Keeps `store_error` of the status current, until it is dropped.
 pub(crate) async fn run(
     stores: &Stores,
-    mut planned: watch::Receiver<PlannedStore>,
+    mut planned: watch::Receiver<Option<PlannedStore>>,
     status: &watch::Sender<VolumeStatus>,
 ) {
     loop {
@@ -34,7 +32,9 @@ pub(crate) async fn run(
         report(status, None);
         let checks = async {
             match &store {
-                Some((url, cluster_id)) => check_periodically(stores, url, cluster_id, status).await,
+                Some(PlannedStore { url, cluster_id }) => {
+                    check_periodically(stores, url, cluster_id, status).await
+                }
                 None => std::future::pending().await,
             }
         };
@@ -54,7 +54,7 @@ async fn check_periodically(
     let began = Instant::now();
     let mut backoff = Backoff::new(FIRST_RETRY, MAX_RETRY);
     loop {
-        let mut check = pin!(stores.marked(url, cluster_id));
+        let mut check = pin!(stores.open_marked(url, cluster_id));
         let in_time = timeout(DEADLINE, &mut check).await;
         let result = if let Ok(result) = in_time {
             result
@@ -81,6 +81,7 @@ async fn check_periodically(
     }
 }
 
+/// In `result`, `None` means that there is no result yet, and an empty text that the store is readable.
 fn report(status: &watch::Sender<VolumeStatus>, result: Option<String>) {
     let is_error = |result: &Option<String>| result.as_ref().is_some_and(|error| !error.is_empty());
     status.send_if_modified(|status| {
@@ -90,6 +91,6 @@ fn report(status: &watch::Sender<VolumeStatus>, result: Option<String>) {
                 "cannot use the volume store; this agent gets no volumes to download"
             );
         }
-        std::mem::replace(&mut status.store_error, result) != status.store_error
+        overwrite(&mut status.store_error, result)
     });
 }

@@ -1,7 +1,6 @@
 //! Access to the volume store.
 
 use std::sync::{Arc, OnceLock};
-use std::time::{SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context, anyhow};
 use sandkeeper_proto::v1::Checkpoint;
@@ -25,7 +24,7 @@ impl Stores {
         Self { url_override, relay: OnceLock::new(), opened: Mutex::default() }
     }
 
-    pub(crate) async fn get(&self, planned_url: &str) -> Result<Store, Fault> {
+    pub(crate) async fn open(&self, planned_url: &str) -> Result<Store, Fault> {
         let url = self.url_override.as_deref().unwrap_or(planned_url);
         if url.is_empty() {
             return Err(
@@ -45,10 +44,10 @@ impl Stores {
         Ok(store)
     }
 
-    /// The store, if the leader has marked it. No other agent could fetch a checkpoint from an unmarked store, and an
-    /// object missing from one is not damage.
-    pub(crate) async fn marked(&self, planned_url: &str, cluster_id: &str) -> Result<Store, Fault> {
-        let store = self.get(planned_url).await?;
+    /// Opens the store, and checks that it has the leader's marker. No other agent could fetch a checkpoint from an
+    /// unmarked store, and an object missing from one is not damage.
+    pub(crate) async fn open_marked(&self, planned_url: &str, cluster_id: &str) -> Result<Store, Fault> {
+        let store = self.open(planned_url).await?;
         store.require_marker(parse_id("cluster", cluster_id)?, planned_url).await?;
         Ok(store)
     }
@@ -101,8 +100,4 @@ impl Upload {
             vm_written: self.record.vm_written,
         }
     }
-}
-
-pub(crate) fn unix_nanos(time: SystemTime) -> i64 {
-    time.duration_since(UNIX_EPOCH).map_or(0, |since| since.as_nanos() as i64)
 }

@@ -1,4 +1,4 @@
-//! The steps that work on the image of a copy.
+//! The steps that work on the image of a copy. Those for the disk of a virtual machine are in `raw`.
 //!
 //! Their order of writes keeps two invariants across a crash. An image exists, complete, before its record does.
 //! A record names a checkpoint in `matches` only while the image has exactly that data.
@@ -11,17 +11,18 @@ use std::time::{Duration, Instant, SystemTime};
 use anyhow::{Context, Result, bail, ensure};
 use nix::mount::MntFlags;
 use sandkeeper_failpoints::{Bug, planted};
+use sandkeeper_system::unix_time;
 use uuid::Uuid;
 
 use super::ext4::{self, Change, Superblock};
 use super::layout::{Host, commit, reflink, remove, sync, unnamed_file};
-use super::tools::{LONG, SHORT};
+use super::tools::{LONG_TIMEOUT, SHORT_TIMEOUT};
 use super::{freeze, loops, lost_files, raw};
 use crate::disk_space::{Shortfall, Space};
 use crate::error::MountError;
 use crate::record::Record;
+use crate::step::ImageRename;
 use crate::step::{Capture, Mounted, Outcome, Snapshot, Source, Step};
-use crate::transfer::unix_nanos;
 
 /// How long the kernel gets to release the loop device after an unmount.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -52,12 +53,13 @@ impl Host {
             Step::Save(record) => self.save(record)?,
             Step::Remove(record) => {
                 self.remove_overflow(record.copy_id)?;
-                self.forget(record.copy_id)?;
+                // The record goes before the image, so that no record is left without one.
+                self.remove_record(record.copy_id)?;
                 self.remove_image(&self.image(record.copy_id))?;
             }
             Step::Evict(id) => self.remove_image(&self.checkpoint_image(id))?,
             Step::Rename(images) => {
-                for (digest, id) in images {
+                for ImageRename { digest, id } in images {
                     let old = self.checkpoint_image(digest);
                     fs::rename(&old, self.checkpoint_image(id))
                         .with_context(|| format!("cannot rename {}", old.display()))?;
@@ -76,7 +78,7 @@ impl Host {
         Ok(())
     }
 
-    fn forget(&self, copy_id: Uuid) -> Result<()> {
+    fn remove_record(&self, copy_id: Uuid) -> Result<()> {
         remove(&self.record(copy_id))?;
         sync(&self.records())
     }
@@ -95,7 +97,7 @@ impl Host {
             Err(_) => raw::allocated_bytes(&self.image(id)).ok(),
         };
         let used = mounted.iter().filter_map(|id| Some((*id, used_bytes(*id)?)));
-        let shortfall = Shortfall::of(self.space()?);
+        let shortfall = Shortfall::new(self.space()?);
         let used = used.collect();
         let failed = mounted.iter().copied().filter(|id| self.has_stopped(*id)).collect();
         Ok(Outcome::Measured { shortfall, used, failed })
@@ -104,7 +106,10 @@ impl Host {
     fn create(&self, record: &Record, source: &Source) -> Result<Outcome> {
         let temp = self.temp_file();
         let image = match source {
-            Source::Copy(id) => self.forget(*id).map(|()| self.image(*id))?,
+            Source::Copy(id) => {
+                self.remove_record(*id)?;
+                self.image(*id)
+            }
             Source::Clone(clone) => clone.path().to_owned(),
             Source::Image(id) => {
                 self.ensure_space(0)?;
@@ -137,11 +142,13 @@ impl Host {
                 "the image {image} of volume {name} is missing or has no file system"
             )));
         }
+        // The image can change from here on, so the stored record must stop naming a checkpoint first.
         self.save(&Record { matches: None, ..record.clone() })?;
         let is_too_small = fs::metadata(&image)?.len() < record.size_bytes;
         let mut repaired = false;
         if is_too_small {
             self.ensure_released(record)?;
+            // An interruption can damage the image that grows, so a clone grows, and then replaces it.
             let grown = self.temp_file();
             reflink(&image, grown.path())?;
             repaired = ext4::grow(&self.tools, grown.path(), record.size_bytes)?;
@@ -163,8 +170,11 @@ impl Host {
             ensure!(fs::symlink_metadata(&data)?.is_dir(), "it is not a directory");
             self.absorb_overflow(record.copy_id)?;
             let is_new = fs::read_dir(&data)?.next().is_none();
-            let has_moved =
-                !was_mounted && lost_files::expose(&self.mount_point(record.copy_id), &data, record);
+            let has_moved = if was_mounted {
+                false
+            } else {
+                lost_files::expose(&self.mount_point(record.copy_id), &data, record)
+            };
             let is_unchanged = record.matches.is_some() && !is_too_small && !has_moved;
             let clean_at = if is_unchanged { self.baseline(record.copy_id)? } else { None };
             Ok(Outcome::Mounted { mounted: Mounted { path: data.clone(), is_new }, clean_at, repaired })
@@ -232,7 +242,7 @@ impl Host {
         let data = self.data(copy_id);
         // Blocks are free only once the journal has committed. This also fails if the copy is not mounted.
         loops::sync_and_count(&data)?;
-        self.tools.run(SHORT, &["fstrim"], &[&data]).map(drop)
+        self.tools.run(SHORT_TIMEOUT, &["fstrim"], &[&data]).map(drop)
     }
 
     fn ensure_released(&self, record: &Record) -> Result<()> {
@@ -277,7 +287,7 @@ impl Host {
                 commit(repaired.path(), &image)?;
             }
         } else if planted(Bug::CheckpointWithoutFreeze) {
-            self.tools.run(LONG, &["cp", "--reflink=never", "--sparse=always"], &[&image, clone])?;
+            self.tools.run(LONG_TIMEOUT, &["cp", "--reflink=never", "--sparse=always"], &[&image, clone])?;
         } else {
             // The sync also leaves little for the freeze to write.
             let counter = loops::sync_and_count(&data)?;
@@ -291,7 +301,7 @@ impl Host {
             snapshot.frozen = began.elapsed();
             snapshot.repaired |= ext4::make_consistent(&self.tools, clone)? == Change::Repaired;
         }
-        snapshot.time = unix_nanos(time);
+        snapshot.time = unix_time::to_nanos(time);
         snapshot.used_bytes = Superblock::read(clone)?.map_or(0, |superblock| superblock.used_bytes);
         Ok(Outcome::Captured(snapshot))
     }

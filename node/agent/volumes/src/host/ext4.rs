@@ -10,7 +10,7 @@ use anyhow::{Context, Result};
 use rustix::fs::SeekFrom;
 use rustix::io::Errno;
 
-use super::tools::{LONG, SHORT, Tools, checked};
+use super::tools::{LONG_TIMEOUT, SHORT_TIMEOUT, Tools, checked};
 use crate::error::MountError;
 
 /// The features are listed so that every agent can mount and check an image, whatever the defaults of the
@@ -79,12 +79,12 @@ pub(super) fn format(tools: &Tools, image: &Path, size: u64) -> Result<()> {
     // Holes read as zeros, so the inode tables and the journal need no initialization.
     let lazy = "lazy_itable_init=1,lazy_journal_init=1";
     let words = ["mkfs.ext4", "-qF", "-b4096", "-I256", "-i8192", "-m0", "-O", FEATURES, "-E", lazy];
-    checked("mkfs.ext4", &modify(tools, SHORT, &words, image)?).map(drop)
+    checked("mkfs.ext4", &modify(tools, SHORT_TIMEOUT, &words, image)?).map(drop)
 }
 
 /// Runs `e2fsck`, and returns whether the file system is consistent afterwards.
 fn check(tools: &Tools, image: &Path, options: &str) -> Result<bool> {
-    let output = modify(tools, LONG, &["e2fsck", options], image)?;
+    let output = modify(tools, LONG_TIMEOUT, &["e2fsck", options], image)?;
     match output.status.code() {
         Some(0..=3) => Ok(true),
         Some(4..=7) => Ok(false),
@@ -131,7 +131,7 @@ pub(super) fn grow(tools: &Tools, image: &Path, size: u64) -> Result<bool> {
     }
     set_len(image, size)?;
     // The check has just run. Without -f, resize2fs would compare its time with the clock of another machine.
-    checked("resize2fs", &modify(tools, LONG, &["resize2fs", "-f"], image)?).map(|_| is_damaged)
+    checked("resize2fs", &modify(tools, LONG_TIMEOUT, &["resize2fs", "-f"], image)?).map(|_| is_damaged)
 }
 
 #[cfg(test)]
@@ -153,7 +153,7 @@ mod tests {
         disk.fill(0);
 
         let script = r#"dd if=/dev/urandom of="$0" bs=1M count=8 conv=notrunc,fsync; exit 0"#;
-        let result = modify(&host.tools, SHORT, &["sh", "-c", script], &image);
+        let result = modify(&host.tools, SHORT_TIMEOUT, &["sh", "-c", script], &image);
         disk.empty();
         host.unlock();
         crate::clean_up(&dir).unwrap();

@@ -9,9 +9,9 @@ use std::path::Path;
 use std::process::Stdio;
 
 use super::layout::Host;
-use super::tools::{SHORT, Tools};
+use super::tools::{SHORT_TIMEOUT, Tools};
 
-const BLOCK: u64 = 4096;
+const BLOCK_BYTES: u64 = 4096;
 /// The most output of `filefrag` that is read, which is about 400,000 extents. An image with more gives no hint.
 const MAX_LISTING_BYTES: usize = 32 << 20;
 
@@ -28,7 +28,9 @@ impl Host {
     pub(crate) fn changes(&self, id: &str, snapshot: &Path) -> Option<Vec<Range<u64>>> {
         let extents = |image: &Path| parse(&read_listing(&self.tools, image, MAX_LISTING_BYTES)?);
         let base = self.checkpoint_image(id);
-        base.exists().then_some(())?;
+        if !base.exists() {
+            return None;
+        }
         Some(differences(&extents(&base)?, &extents(snapshot)?))
     }
 }
@@ -43,13 +45,21 @@ pub(super) fn is_fragmented(tools: &Tools, image: &Path) -> bool {
 /// The output of `filefrag`, cut off after `max_bytes`.
 fn read_listing(tools: &Tools, image: &Path, max_bytes: usize) -> Option<String> {
     let mut command = tools.untimed("timeout").ok()?;
-    command.args(["--foreground", "--signal=KILL", &SHORT.as_secs().to_string(), "filefrag", "-esb4096"]);
+    command.args([
+        "--foreground",
+        "--signal=KILL",
+        &SHORT_TIMEOUT.as_secs().to_string(),
+        "filefrag",
+        "-esb4096",
+    ]);
     let mut child = command.arg(image).stdout(Stdio::piped()).stderr(Stdio::null()).spawn().ok()?;
     // Closing the pipe ends a program that has more to write.
     let mut text = String::new();
     let read =
         child.stdout.take().and_then(|pipe| pipe.take(max_bytes as u64).read_to_string(&mut text).ok());
-    (child.wait().ok()?.success() || read == Some(max_bytes)).then_some(text).filter(|_| read.is_some())
+    let status = child.wait().ok()?;
+    let is_cut_off = read? == max_bytes;
+    (status.success() || is_cut_off).then_some(text)
 }
 
 /// Parses the output of `filefrag -e`. Anything unexpected gives `None`.
@@ -94,7 +104,7 @@ fn differences(old: &[Extent], new: &[Extent]) -> Vec<Range<u64>> {
             (Some(old), Some(new)) => old.shift.is_some() && old.shift == new.shift,
             _ => false,
         };
-        let bytes = pair[0] * BLOCK..pair[1] * BLOCK;
+        let bytes = pair[0] * BLOCK_BYTES..pair[1] * BLOCK_BYTES;
         match changed.last_mut() {
             _ if is_same => {}
             Some(last) if last.end == bytes.start => last.end = bytes.end,
@@ -126,7 +136,8 @@ mod tests {
              3: 40.. 41: 700.. 701: 2: 140:\n4: 50.. 59: 500.. 509: 10: 710: last,encoded,shared",
         );
         let changed = differences(&parse(&old).unwrap(), &parse(&new).unwrap());
-        let blocks: Vec<_> = changed.iter().map(|bytes| bytes.start / BLOCK..bytes.end / BLOCK).collect();
+        let blocks: Vec<_> =
+            changed.iter().map(|bytes| bytes.start / BLOCK_BYTES..bytes.end / BLOCK_BYTES).collect();
         assert_eq!(blocks, [4..5, 20..30, 40..42, 50..60]);
     }
 

@@ -8,12 +8,12 @@ use anyhow::{Context, Result};
 use rustix::fs::SeekFrom;
 use rustix::io::Errno;
 
-use super::tools::{SHORT, Tools, checked};
+use super::tools::{SHORT_TIMEOUT, Tools, checked};
 use super::{extents, loops};
 use crate::step::FREEZE_TIMEOUT;
 
 /// The first pass clones this many bytes at a time. Each call blocks the volume's reads and writes.
-const PIECE: usize = 4 << 20;
+const CLONE_STEP_BYTES: usize = 4 << 20;
 
 /// A child process freezes, clones and thaws, so the file system is thawed even if the agent is killed or stopped
 /// in between. The working directory keeps the file system mounted: `fsfreeze` on a bare mount point would freeze
@@ -47,7 +47,8 @@ const THAW_SECTORS: u64 = 8;
 /// Shortens the freeze of a fragmented image by cloning it once beforehand. That clone is inconsistent, and
 /// `clone_frozen` clones the whole image over it. XFS then skips the extents that both files already share.
 pub(super) fn prepare(tools: &Tools, image: &Path, clone: &Path) -> Result<()> {
-    let is_xfs = rustix::fs::statfs(image).is_ok_and(|found| found.f_type == 0x5846_5342);
+    const XFS_SUPER_MAGIC: rustix::fs::FsWord = 0x5846_5342;
+    let is_xfs = rustix::fs::statfs(image).is_ok_and(|found| found.f_type == XFS_SUPER_MAGIC);
     if is_xfs && extents::is_fragmented(tools, image) {
         clone_in_pieces(image, clone).with_context(|| format!("cannot reflink {}", image.display()))?;
     }
@@ -62,11 +63,17 @@ fn clone_in_pieces(image: &Path, clone: &Path) -> io::Result<()> {
     loop {
         let start = match rustix::fs::seek(&from, SeekFrom::Data(next)) {
             Err(Errno::NXIO) => return Ok(()),
-            found => found? / PIECE as u64 * PIECE as u64,
+            found => found? / CLONE_STEP_BYTES as u64 * CLONE_STEP_BYTES as u64,
         };
         // On XFS this call makes a reflink. What a short call leaves out is cloned under the freeze.
-        rustix::fs::copy_file_range(&from, Some(&mut { start }), &to, Some(&mut { start }), PIECE)?;
-        next = start + PIECE as u64;
+        rustix::fs::copy_file_range(
+            &from,
+            Some(&mut { start }),
+            &to,
+            Some(&mut { start }),
+            CLONE_STEP_BYTES,
+        )?;
+        next = start + CLONE_STEP_BYTES as u64;
     }
 }
 
@@ -85,5 +92,5 @@ pub(super) fn clone_frozen(tools: &Tools, dir: &Path, image: &Path, clone: &Path
 /// Thaws a mounted file system if it is frozen.
 pub(super) fn thaw(tools: &Tools, mount_point: &Path) -> Result<()> {
     // The program fails if the file system is not frozen.
-    tools.output(SHORT, &["fsfreeze", "--unfreeze"], &[mount_point]).map(drop)
+    tools.output(SHORT_TIMEOUT, &["fsfreeze", "--unfreeze"], &[mount_point]).map(drop)
 }

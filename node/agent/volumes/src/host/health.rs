@@ -20,8 +20,12 @@ impl Host {
         let Some(options) = self.kernel_file("/proc/fs/ext4", copy_id, "options") else { return false };
         // Linux 6.11 to 6.14 show nothing among the options.
         let errors = self.error_count(copy_id);
-        options.lines().any(|option| ["ro", "emergency_ro", "shutdown"].contains(&option))
-            || errors > *self.ledger.lock().errors_at_mount.entry(copy_id).or_insert(errors)
+        if options.lines().any(|option| ["ro", "emergency_ro", "shutdown"].contains(&option)) {
+            return true;
+        }
+        // For a copy that the agent found mounted, the first count is the baseline.
+        let errors_at_mount = *self.ledger.lock().errors_at_mount.entry(copy_id).or_insert(errors);
+        errors > errors_at_mount
     }
 
     fn error_count(&self, copy_id: Uuid) -> u64 {

@@ -118,7 +118,7 @@ impl Host {
     }
 
     /// Turns a complete image into the checkpoint image with this id.
-    pub(crate) fn keep(&self, image: &Path, id: &str) -> Result<()> {
+    pub(crate) fn cache_checkpoint(&self, image: &Path, id: &str) -> Result<()> {
         commit(image, &self.checkpoint_image(id))
     }
 
@@ -170,8 +170,14 @@ pub(super) fn list(dir: &Path) -> Result<Vec<PathBuf>> {
     }
 }
 
-/// Splits the name of a file at its first dot.
-pub(super) fn split_name(path: &Path) -> (&str, &str) {
+/// The name of a file, split at its first dot.
+pub(super) struct FileName<'a> {
+    pub id: &'a str,
+    pub extension: &'a str,
+}
+
+pub(super) fn split_name(path: &Path) -> FileName<'_> {
     let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
-    name.split_once('.').unwrap_or((name, ""))
+    let (id, extension) = name.split_once('.').unwrap_or((name, ""));
+    FileName { id, extension }
 }

@@ -10,7 +10,7 @@ use nix::errno::Errno;
 use nix::mount::{MntFlags, umount2};
 
 use super::layout::list;
-use super::tools::{SHORT, Tools};
+use super::tools::{SHORT_TIMEOUT, Tools};
 
 /// Mounts an ext4 image through a loop device with direct I/O. Detaching an open device only sets its autoclear.
 ///
@@ -42,7 +42,7 @@ fn mount(tools: &Tools, command: &[&str], image: &Path, at: &Path) -> Result<()>
         return Ok(());
     }
     fs::create_dir_all(at).with_context(|| format!("cannot create {}", at.display()))?;
-    let mounted = tools.run(SHORT, command, &[image, at]);
+    let mounted = tools.run(SHORT_TIMEOUT, command, &[image, at]);
     if mounted.is_err() {
         // Recovery removes the mount point if this fails.
         let _ = fs::remove_dir(at);

@@ -2,9 +2,9 @@
 //! `copies`, and a sandbox writes to the image itself.
 
 use std::fs;
-use std::time::SystemTime;
 
 use anyhow::{Context, Result, bail};
+use sandkeeper_system::unix_time;
 
 use super::ext4;
 use super::kernel::Kernel;
@@ -13,7 +13,6 @@ use crate::disk_space::Shortfall;
 use crate::error::MountError;
 use crate::record::Record;
 use crate::step::{Capture, Mounted, Outcome, Snapshot, Step};
-use crate::transfer::unix_nanos;
 
 impl Host {
     /// `None` if the step needs no model.
@@ -21,7 +20,7 @@ impl Host {
         Some(match step {
             Step::Open => self.open_modelled().map(Outcome::Opened),
             Step::Measure(_) => {
-                let shortfall = Shortfall::of(kernel.space());
+                let shortfall = Shortfall::new(kernel.space());
                 Ok(Outcome::Measured { shortfall, used: Vec::new(), failed: Vec::new() })
             }
             Step::Mount(record) => self.mount_modelled(kernel, record),
@@ -64,7 +63,7 @@ impl Host {
         }
         let file = self.temp_file();
         self.reflink(&image, file.path())?;
-        let time = unix_nanos(SystemTime::now());
+        let time = unix_time::now_nanos();
         Ok(Outcome::Captured(Snapshot { file, time, clean_at: writes, ..Snapshot::default() }))
     }
 }

@@ -1,4 +1,5 @@
-//! The steps for a marked copy, whose image is the disk of a virtual machine. They treat the image as opaque bytes.
+//! The steps for a *marked* copy: one whose record has `vm_written`, because its image is the disk of a virtual
+//! machine. They treat the image as opaque bytes.
 
 use std::fs::{self, File};
 use std::os::unix::fs::MetadataExt;
@@ -8,13 +9,13 @@ use std::time::{Instant, SystemTime};
 use anyhow::{Context, Result, bail, ensure};
 use rustix::fs::FlockOperation;
 use rustix::io::Errno;
+use sandkeeper_system::unix_time;
 
 use super::layout::{Host, reflink, sync};
 use super::{ext4, loops};
 use crate::error::MountError;
 use crate::record::Record;
 use crate::step::{Capture, Mounted, Outcome, Snapshot};
-use crate::transfer::unix_nanos;
 
 /// The bytes that an image takes on the disk. They stand in for the usage of its file system.
 pub(super) fn allocated_bytes(image: &Path) -> Result<u64> {
@@ -75,7 +76,7 @@ impl Host {
         reflink(&image, file.path())?;
         Ok(Outcome::Captured(Snapshot {
             frozen: began.elapsed(),
-            time: unix_nanos(time),
+            time: unix_time::to_nanos(time),
             used_bytes: allocated_bytes(file.path())?,
             clean_at: None,
             repaired: capture.record.repaired,

@@ -19,10 +19,16 @@ const CLEAN_UP_TIMEOUT: Duration = Duration::from_secs(60);
 /// What the previous run has left.
 #[derive(Debug, Default)]
 pub(crate) struct Recovered {
-    /// Each copy, and whether it is mounted.
-    pub copies: Vec<(Record, bool)>,
+    pub copies: Vec<RecoveredCopy>,
     /// The ids of the checkpoint images, if the image directory is open.
     pub images: Option<Vec<String>>,
+}
+
+#[derive(Debug)]
+pub(crate) struct RecoveredCopy {
+    pub record: Record,
+    /// For a marked copy, this means that a virtual machine may have its image.
+    pub is_mounted: bool,
 }
 
 impl Host {
@@ -31,7 +37,7 @@ impl Host {
         if let Some(kernel) = self.kernel.as_deref() {
             let with_mount = |record: Record| {
                 let is_mounted = kernel.writes(&self.image(record.copy_id)).is_some();
-                (record, is_mounted)
+                RecoveredCopy { record, is_mounted }
             };
             let copies = self.read_records()?.into_iter().map(with_mount).collect();
             let images = self.images().try_exists()?.then(|| self.open_modelled()).transpose()?;
@@ -68,7 +74,7 @@ impl Host {
             if record.vm_written {
                 // Only the runtime knows whether a virtual machine still has the image.
                 let may_be_in_use = was_open && record.matches.is_none();
-                copies.push((record, may_be_in_use));
+                copies.push(RecoveredCopy { record, is_mounted: may_be_in_use });
                 continue;
             }
             // The file system can be alive without a mount here, for example in a sandbox's mount namespace.
@@ -81,7 +87,7 @@ impl Host {
                     }
                 }
             }
-            copies.push((record, loops::is_mounted(&at)?));
+            copies.push(RecoveredCopy { record, is_mounted: loops::is_mounted(&at)? });
         }
         Ok(Recovered { copies, images: images.ok().flatten() })
     }
@@ -90,7 +96,7 @@ impl Host {
     fn read_records(&self) -> Result<Vec<Record>> {
         let mut records = Vec::new();
         for path in list(&self.records())? {
-            match split_name(&path).1 {
+            match split_name(&path).extension {
                 "tmp" => remove(&path)?,
                 "json" => {
                     let bytes = fs::read(&path).with_context(|| format!("cannot read {}", path.display()))?;

@@ -17,6 +17,11 @@ pub(crate) struct Sources {
     pub others: Vec<TempFile>,
 }
 
+enum Origin<'a> {
+    Checkpoint(&'a String),
+    Copy(&'a Record),
+}
+
 impl Host {
     pub(crate) fn repair_sources(&self, repair: &Repair) -> Result<Sources> {
         let wanted = &image_of(&repair.checkpoint);
@@ -26,8 +31,8 @@ impl Host {
                 std::fs::read(self.record(copy.copy_id)).ok().and_then(|bytes| Record::decode(&bytes).ok());
             stored.and_then(|record| record.matches).is_some_and(|matches| image_id(&matches) == *wanted)
         };
-        let images = repair.images.iter().map(|id| (self.checkpoint_image(id), Ok(id)));
-        let copies = repair.copies.iter().map(|copy| (self.image(copy.copy_id), Err(copy)));
+        let images = repair.images.iter().map(|id| (self.checkpoint_image(id), Origin::Checkpoint(id)));
+        let copies = repair.copies.iter().map(|copy| (self.image(copy.copy_id), Origin::Copy(copy)));
         let mut sources = Sources::default();
         for (image, origin) in images.chain(copies) {
             let clone = self.temp_file();
@@ -36,7 +41,11 @@ impl Host {
                 Err(_) if !image.try_exists()? => continue,
                 cloned => cloned?,
             }
-            if sources.exact.is_none() && origin.map_or_else(is_exact, |id| id == wanted) {
+            let has_wanted_data = || match origin {
+                Origin::Checkpoint(id) => id == wanted,
+                Origin::Copy(copy) => is_exact(copy),
+            };
+            if sources.exact.is_none() && has_wanted_data() {
                 sources.exact = Some(clone);
             } else {
                 sources.others.push(clone);

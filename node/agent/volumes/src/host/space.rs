@@ -14,7 +14,7 @@ use crate::temp_file::TempFile;
 
 /// The time between two trims.
 const TRIM_INTERVAL: Duration = Duration::from_secs(60);
-/// The same after a removal, or while the disk is short of space.
+/// The time between two trims after a removal, or while the disk is short of space.
 const URGENT_TRIM_INTERVAL: Duration = Duration::from_secs(10);
 /// The timeout of a trim. The next trim finishes any remaining work.
 const TRIM_TIMEOUT: Duration = Duration::from_secs(5);
@@ -48,7 +48,9 @@ impl Host {
             (false, false) => TRIM_INTERVAL,
             _ => URGENT_TRIM_INTERVAL,
         };
-        if self.ledger.lock().trimmed.get_or_insert_with(Instant::now).elapsed() < interval {
+        // The first interval begins with the first measurement.
+        let last_trim = *self.ledger.lock().trimmed.get_or_insert_with(Instant::now);
+        if last_trim.elapsed() < interval {
             return Ok(space);
         }
         self.trim();

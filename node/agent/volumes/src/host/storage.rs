@@ -7,8 +7,8 @@ use anyhow::{Context, Result};
 use nix::mount::MntFlags;
 use rustix::io::Errno;
 
-use super::layout::{Host, commit, list, remove, split_name, sync, unnamed_file};
-use super::tools::SHORT;
+use super::layout::{FileName, Host, commit, list, remove, split_name, sync, unnamed_file};
+use super::tools::SHORT_TIMEOUT;
 use super::{ext4, loops};
 use crate::disk_space::Space;
 
@@ -54,7 +54,11 @@ impl Host {
             remove(&next)?;
             self.ensure_space(64 << 20)?;
             ext4::set_len(&next, size)?;
-            self.tools.run(SHORT, &["mkfs.xfs", "-qK", "-m", "reflink=1", "-l", "size=64m"], &[&next])?;
+            self.tools.run(
+                SHORT_TIMEOUT,
+                &["mkfs.xfs", "-qK", "-m", "reflink=1", "-l", "size=64m"],
+                &[&next],
+            )?;
             commit(&next, &file)?;
         } else if fs::metadata(&file)?.len() < size {
             ext4::set_len(&file, size)?;
@@ -63,7 +67,7 @@ impl Host {
         // would stall the file system for minutes, so `trim` returns the free space instead.
         loops::mount_xfs(&self.tools, &file, &images, "noatime,nodev,nosuid,nouuid")?;
         if Space::of(&images)?.total < size / 10 * 9
-            && let Err(error) = self.tools.run(SHORT, &["xfs_growfs", "-d"], &[&images])
+            && let Err(error) = self.tools.run(SHORT_TIMEOUT, &["xfs_growfs", "-d"], &[&images])
         {
             tracing::warn!("cannot grow {} to the size of its disk: {error:#}", file.display());
         }
@@ -75,10 +79,11 @@ impl Host {
     pub(super) fn sweep(&self) -> Result<Vec<String>> {
         let mut ids = Vec::new();
         for path in list(&self.images())? {
-            match split_name(&path) {
-                (id, "checkpoint") => ids.push(id.to_owned()),
-                (id, "img") if !self.records().join(format!("{id}.json")).try_exists()? => remove(&path)?,
-                (_, extension) if extension.starts_with("tmp") => remove(&path)?,
+            let FileName { id, extension } = split_name(&path);
+            match extension {
+                "checkpoint" => ids.push(id.to_owned()),
+                "img" if !self.records().join(format!("{id}.json")).try_exists()? => remove(&path)?,
+                _ if extension.starts_with("tmp") => remove(&path)?,
                 _ => {}
             }
         }

@@ -13,9 +13,9 @@ use parking_lot::Mutex;
 use crate::error::Unsupported;
 
 /// The timeout of a program whose work does not depend on the amount of data.
-pub(super) const SHORT: Duration = Duration::from_secs(120);
+pub(super) const SHORT_TIMEOUT: Duration = Duration::from_secs(120);
 /// The timeout of a program that checks or grows a file system.
-pub(super) const LONG: Duration = Duration::from_secs(1800);
+pub(super) const LONG_TIMEOUT: Duration = Duration::from_secs(1800);
 /// How long one attempt to take the lock waits for the programs that a killed agent left running.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -113,7 +113,7 @@ impl Tools {
         command.output().with_context(|| format!("cannot run {}", words[0]))
     }
 
-    /// As `output`, but the program must succeed. Returns its standard output.
+    /// Runs a program as [`Self::output`] does, and fails unless it succeeds. Returns its standard output.
     pub(super) fn run(&self, limit: Duration, words: &[&str], paths: &[&Path]) -> Result<String> {
         checked(words[0], &self.output(limit, words, paths)?)
     }
@@ -121,6 +121,7 @@ impl Tools {
 
 /// The standard output of a program that has succeeded.
 pub(super) fn checked(program: &str, output: &Output) -> Result<String> {
+    // `timeout` exits with 128 plus the number of SIGKILL.
     ensure!(output.status.code() != Some(137), "{program} timed out or was killed");
     let stdout = String::from_utf8_lossy(&output.stdout);
     if !output.status.success() {

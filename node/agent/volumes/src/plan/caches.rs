@@ -9,6 +9,7 @@ use sandkeeper_store::CheckpointRef;
 use super::state::{LocalCopy, Plan, State};
 use crate::image_id::{image_id, image_of, is_image_of};
 use crate::record::reference;
+use crate::step::ImageRename;
 use crate::step::{Download, Key, Source, Step, Verify};
 
 /// Cached copies are evicted while the agent has more copies than this.
@@ -74,7 +75,12 @@ impl State {
 
     /// Returns `deletion` if the store is known to have these checkpoints, or else the step that verifies them. `None`
     /// if one was found incomplete.
-    fn once_stored(&self, checkpoints: Vec<CheckpointRef>, reads_data: bool, deletion: Step) -> Option<Step> {
+    fn verify_or_delete(
+        &self,
+        checkpoints: Vec<CheckpointRef>,
+        reads_data: bool,
+        deletion: Step,
+    ) -> Option<Step> {
         // Disk pressure would evict a sandbox, whose files have no second copy at all.
         let verify = Verify { checkpoints, reads_data: reads_data && !self.shortfall.is_urgent() };
         if verify.checkpoints.is_empty()
@@ -91,8 +97,11 @@ impl State {
     /// The next step towards deleting a copy that is cached or obsolete.
     pub(super) fn removal(&self, plan: &Plan, copy: &LocalCopy) -> Option<Step> {
         let reads_data = copy.has_repaired || plan.order_for(copy) == Some(CopyAction::Cache);
-        let step =
-            self.once_stored(plan.dependents(&copy.record), reads_data, Step::Remove(copy.record.clone()));
+        let step = self.verify_or_delete(
+            plan.dependents(&copy.record),
+            reads_data,
+            Step::Remove(copy.record.clone()),
+        );
         step.filter(|_| !self.helps_start(plan, &copy.record))
     }
 
@@ -136,7 +145,8 @@ impl State {
         let mut needed = self.checkpoints_in_use(plan);
         needed.extend(plan.pools.iter().filter_map(|pool| pool.checkpoint.as_ref()).map(reference));
         needed.retain(|found| self.images.contains_key(&found.digest) && found.target().is_some());
-        let renames = needed.iter().map(|found| (found.digest.clone(), image_id(found)));
+        let renames =
+            needed.iter().map(|found| ImageRename { digest: found.digest.clone(), id: image_id(found) });
         (!needed.is_empty()).then(|| Step::Rename(renames.collect()))
     }
 
@@ -158,11 +168,9 @@ impl State {
             let mut spare = pools.iter().filter(|pool| {
                 self.images.contains_key(&image_of(pool)) && !needed.contains(&image_of(pool))
             });
-            steps.extend(
-                spare.find_map(|pool| {
-                    self.once_stored(vec![reference(pool)], true, Step::Evict(image_of(pool)))
-                }),
-            );
+            steps.extend(spare.find_map(|pool| {
+                self.verify_or_delete(vec![reference(pool)], true, Step::Evict(image_of(pool)))
+            }));
         }
         needed.extend(pools.into_iter().map(image_of));
         steps.extend(self.images.keys().filter(|image| !needed.contains(*image)).cloned().map(Step::Evict));

@@ -13,4 +13,5 @@ mod tests;
 mod transitions;
 
 pub use report::Inventory;
+pub(crate) use report::{MountWait, PlannedStore, overwrite};
 pub(crate) use state::{Access, LocalCopy, Running, Scope, State};

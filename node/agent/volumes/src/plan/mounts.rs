@@ -2,6 +2,7 @@
 
 use sandkeeper_proto::v1::{CopyAction, VolumeAssignment};
 
+use super::state::Grant;
 use super::state::{Access, LocalCopy, Plan, Scope, State, User, Waiter};
 use crate::error::MountError;
 use crate::image_id::image_of;
@@ -33,7 +34,7 @@ impl State {
     pub(crate) fn take_result(&mut self, ticket: u64) -> Option<Result<Mounted, MountError>> {
         let result = self.waiters.get_mut(&ticket)?.result.take()?;
         self.waiters.remove(&ticket);
-        Some(result.map(|(copy_id, mounted)| {
+        Some(result.map(|Grant { copy_id, mounted }| {
             self.copies.entry(copy_id).and_modify(|copy| copy.user = User::Sandbox);
             mounted
         }))
@@ -53,7 +54,9 @@ impl State {
         self.scope = Scope::All;
         for copy in self.copies.values_mut().filter(|copy| copy.user == User::Unknown) {
             let Record { volume_id, attachment, .. } = &copy.record;
-            let is_used = in_use.iter().any(|used| (&used.0, &used.1) == (volume_id, attachment));
+            let is_used = in_use
+                .iter()
+                .any(|(used_id, used_attachment)| used_id == volume_id && used_attachment == attachment);
             copy.user = if is_used { User::Sandbox } else { User::None };
         }
     }

@@ -4,6 +4,7 @@ use std::time::{Duration, Instant};
 
 use sandkeeper_proto::v1::{Checkpoint, DamageReport, RepairOffer, RepairOrder};
 
+use super::state::{PendingDamage, PendingRepair};
 use super::state::{Plan, State};
 use crate::image_id::image_of;
 use crate::step::{Repair, Step};
@@ -21,14 +22,14 @@ impl State {
     pub(super) fn report_damage(&mut self, checkpoint: &str, reason: &str, now: Instant) {
         if self.damage.len() < MAX_REPORTS {
             let reason = reason.chars().take(MAX_REASON_CHARS).collect();
-            self.damage.insert(checkpoint.to_owned(), (reason, now + REPORT_FOR));
+            self.damage.insert(checkpoint.to_owned(), PendingDamage { reason, expires: now + REPORT_FOR });
         }
     }
 
     pub(super) fn damage_reports(&self) -> Vec<DamageReport> {
-        let report = |(checkpoint, (reason, _)): (&String, &(String, Instant))| DamageReport {
+        let report = |(checkpoint, damage): (&String, &PendingDamage)| DamageReport {
             checkpoint: checkpoint.clone(),
-            reason: reason.clone(),
+            reason: damage.reason.clone(),
         };
         self.damage.iter().map(report).collect()
     }
@@ -45,7 +46,8 @@ impl State {
         for checkpoint in known.flatten() {
             self.damage.remove(&checkpoint.name);
         }
-        self.repaired.retain(|(offer, _)| plan.repairs.iter().any(|order| fulfils(offer, order)));
+        self.repaired
+            .retain(|PendingRepair { offer, .. }| plan.repairs.iter().any(|order| fulfils(offer, order)));
     }
 
     pub(super) fn offer_repair(&mut self, repair: Repair, replacement: Option<Checkpoint>, now: Instant) {
@@ -55,12 +57,15 @@ impl State {
         }
         let repair_id = repair.order.repair_id;
         let checkpoint = repair.checkpoint.name;
-        self.repaired.push((RepairOffer { repair_id, checkpoint, replacement }, now + OFFER_FOR));
+        let offer = RepairOffer { repair_id, checkpoint, replacement };
+        self.repaired.push(PendingRepair { offer, expires: now + OFFER_FOR });
     }
 
     pub(super) fn repair_steps(&self, plan: &Plan) -> impl Iterator<Item = Step> {
-        let open =
-            plan.repairs.iter().filter(|order| !self.repaired.iter().any(|(offer, _)| fulfils(offer, order)));
+        let open = plan
+            .repairs
+            .iter()
+            .filter(|order| !self.repaired.iter().any(|PendingRepair { offer, .. }| fulfils(offer, order)));
         open.filter_map(|order| {
             let checkpoint = order.checkpoint.clone()?;
             let listed = || order.copy_ids.iter().filter_map(|id| self.copies.get(&id.parse().ok()?));

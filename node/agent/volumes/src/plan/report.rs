@@ -39,7 +39,7 @@ impl Inventory {
         &self.copies[range_of(&self.copies, volume_id, |copy| &copy.volume_id)]
     }
 
-    /// The same with only the copies of these volumes.
+    /// A clone that has only the copies of these volumes.
     pub(crate) fn with_copies_of(&self, volume_ids: &[String]) -> Self {
         let copies = volume_ids.iter().flat_map(|id| self.copies_of(id));
         Self {
@@ -50,6 +50,27 @@ impl Inventory {
             repairs: self.repairs.clone(),
         }
     }
+}
+
+/// The volume store that a plan names.
+#[derive(Clone, PartialEq)]
+pub(crate) struct PlannedStore {
+    pub url: String,
+    pub cluster_id: String,
+}
+
+/// What the mount of a volume waits for.
+#[derive(Default)]
+pub(crate) struct MountWait {
+    pub reason: String,
+    pub downloaded_bytes: u64,
+}
+
+/// Stores a value, and returns whether it differs from the old one.
+pub(crate) fn overwrite<T: PartialEq>(slot: &mut T, new: T) -> bool {
+    let differs = *slot != new;
+    *slot = new;
+    differs
 }
 
 /// The items of one volume, in a list that is sorted by volume.
@@ -89,15 +110,16 @@ impl State {
             return old != *inventory;
         };
         let Inventory { copies, offers, faults, damage, repairs } = inventory;
-        let mut differs = std::mem::replace(damage, self.damage_reports()) != *damage;
-        differs |= std::mem::replace(repairs, self.repair_offers()) != *repairs;
+        let mut differs = overwrite(damage, self.damage_reports());
+        differs |= overwrite(repairs, self.repair_offers());
         for id in ids {
             let assignment = self.plan.as_ref().and_then(|plan| plan.assignments.get(id));
             let copy = assignment.and_then(|assignment| self.copy_for(assignment));
             let offer = assignment.and_then(|assignment| self.offer(assignment, copy));
             differs |= splice(offers, id, |offer| &offer.volume_id, offer);
             differs |= splice(faults, id, |fault| &fault.volume_id, copy.and_then(fault));
-            if splice(copies, id, |copy| &copy.volume_id, self.copies_of(id).map(describe)) {
+            let copies_differ = splice(copies, id, |copy| &copy.volume_id, self.copies_of(id).map(describe));
+            if copies_differ {
                 changed.add(id);
                 differs = true;
             }
@@ -106,7 +128,7 @@ impl State {
     }
 
     fn repair_offers(&self) -> Vec<RepairOffer> {
-        self.repaired.iter().map(|(offer, _)| offer.clone()).collect()
+        self.repaired.iter().map(|repair| repair.offer.clone()).collect()
     }
 
     /// The whole inventory. Its copies, offers and faults are sorted by volume.
@@ -119,6 +141,8 @@ impl State {
         let repairs = self.repair_offers();
 
         let mut copies: Vec<_> = self.copies.values().collect();
+        // The last ones may not fit into the message. Assigned copies come first, then those with an upload, and then
+        // those that match no checkpoint.
         copies.sort_by_cached_key(|copy| {
             let is_assigned = plan.is_some_and(|plan| plan.assignment_of(&copy.record).is_some());
             (!is_assigned, copy.upload.is_none() && copy.finished.is_none(), copy.record.matches.is_some())
@@ -162,10 +186,9 @@ impl State {
             .then(|| unchanged_offer(assignment, false))
     }
 
-    /// The store's URL and the cluster id, if the plan names a store.
-    pub(crate) fn planned_store(&self) -> Option<(String, String)> {
+    pub(crate) fn planned_store(&self) -> Option<PlannedStore> {
         let plan = self.plan.as_ref().filter(|plan| plan.has_store())?;
-        Some((plan.store_url.clone(), plan.cluster_id.clone()))
+        Some(PlannedStore { url: plan.store_url.clone(), cluster_id: plan.cluster_id.clone() })
     }
 
     /// Whether the status can change without a call or the end of a step.
@@ -173,16 +196,16 @@ impl State {
         self.running.keys().any(|lane| *lane != Lane::Measure)
     }
 
+    /// One activity for each assignment, ready pool, salvaged copy and repair, under the id of that subject.
     pub(crate) fn status(&self) -> VolumeStatus {
         let Some(plan) = &self.plan else {
             return VolumeStatus::default();
         };
         let mut activities = Vec::new();
         for (assignment, copy) in self.assigned_copies() {
-            let transfer = match (
-                copy,
-                Self::missing_copy(assignment, copy).or_else(|| Self::stale_copy(assignment, copy)),
-            ) {
+            let unusable =
+                Self::missing_copy(assignment, copy).or_else(|| Self::stale_copy(assignment, copy));
+            let transfer = match (copy, unusable) {
                 (_, Some(error)) => Some(Transfer { error, ..idle(TransferDirection::Upload) }),
                 (Some(copy), None) if copy.has_failed => {
                     let error =
@@ -251,7 +274,8 @@ impl State {
         let failure = keys.iter().find_map(|key| self.failures.get(key));
         let running =
             self.running.get(lane).map(|running| (running.progress.done(), running.progress.total()));
-        let (done_bytes, total_bytes) = running.or(failure.map(|failure| failure.progress))?;
+        let (done_bytes, total_bytes) =
+            running.or(failure.map(|failure| (failure.done_bytes, failure.total_bytes)))?;
         let error =
             failure.map(|failure| failure.error.chars().take(MAX_ERROR_CHARS).collect()).unwrap_or_default();
         let store_unavailable = failure.map(|failure| failure.is_outage);
@@ -270,14 +294,17 @@ impl State {
         assignment.map_or(0, |assignment| assignment.size_bytes.saturating_sub(record.size_bytes))
     }
 
-    /// What the mount of a volume waits for, and how many bytes it has downloaded.
-    pub(crate) fn waits_for(&self, volume_id: &str) -> Option<(String, u64)> {
+    /// `None` unless a call of `mount` waits for the volume.
+    pub(crate) fn waits_for(&self, volume_id: &str) -> Option<MountWait> {
         self.waiters.values().find(|waiter| waiter.volume_id == volume_id && waiter.result.is_none())?;
         let Some(assignment) = self.plan.as_ref().and_then(|plan| plan.assignments.get(volume_id)) else {
-            return Some(("waiting for the leader's volume plan".to_owned(), 0));
+            return Some(MountWait {
+                reason: "waiting for the leader's volume plan".to_owned(),
+                downloaded_bytes: 0,
+            });
         };
         let name = &assignment.name;
-        let text = match (self.copy_for(assignment), self.download_of(assignment.head.as_ref())) {
+        let reason = match (self.copy_for(assignment), self.download_of(assignment.head.as_ref())) {
             (Some(copy), _) if self.is_in_use(copy) && copy.record.attachment != assignment.attachment => {
                 format!("waiting for the previous sandbox to release volume {name}")
             }
@@ -285,14 +312,12 @@ impl State {
                 let done = done_bytes >> 20;
                 let total = total_bytes.div_ceil(1 << 20);
                 let error = if error.is_empty() { error } else { format!("; retrying after: {error}") };
-                return Some((
-                    format!("downloading volume {name}: {done} of {total} MiB{error}"),
-                    done_bytes,
-                ));
+                let reason = format!("downloading volume {name}: {done} of {total} MiB{error}");
+                return Some(MountWait { reason, downloaded_bytes: done_bytes });
             }
             _ => format!("preparing volume {name}"),
         };
-        Some((text, 0))
+        Some(MountWait { reason, downloaded_bytes: 0 })
     }
 
     /// Whether the mount of a volume waits for work that has its own timeout: a step on the volume's image, or

@@ -1,7 +1,7 @@
-//! Which volumes a pass of the planner looks at, so that work on one volume costs the same beside any number of others.
+//! Which volumes a pass of the planner examines, so that work on one volume costs the same beside any number of others.
 //!
 //! A volume enters the scope with a call or a partial plan, and leaves it when no call waits and no step is wanted or
-//! running. A *review* looks at all volumes. It follows whatever concerns them all, and is repeated for what only time
+//! running. A *review* examines all volumes. It follows whatever concerns them all, and is repeated for what only time
 //! causes, such as periodic checkpoints.
 
 use std::time::{Duration, Instant};
@@ -14,7 +14,7 @@ use super::state::{LocalCopy, MAX_SCOPED, Scope, State};
 const REVIEWS_PER_CHECKPOINT: u32 = 10;
 const SHORTEST_REVIEW_INTERVAL: Duration = Duration::from_millis(500);
 const LONGEST_REVIEW_INTERVAL: Duration = Duration::from_secs(5);
-/// The postponed volumes that one pass looks at. The checkpoints of all volumes can be due at once.
+/// The postponed volumes that one pass examines. The checkpoints of all volumes can be due at once.
 const POSTPONED_PER_PASS: usize = 16;
 
 impl State {

@@ -1,4 +1,8 @@
 //! What the manager knows: the plan, the local copies, and the work in progress.
+//!
+//! The plan *assigns* the volumes that are pinned to this agent, and has an *order* for each other copy: to cache it,
+//! to salvage it or to remove it. The agent *offers* its checkpoints, and the leader records them. A copy is *marked*
+//! once a virtual machine has had its image.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -147,6 +151,20 @@ pub(super) struct Finished {
     pub repaired: bool,
 }
 
+/// A mounted copy has the data of a checkpoint for as long as its write counter keeps a value.
+#[derive(Debug)]
+pub(super) struct Clean {
+    /// The checkpoint's name.
+    pub checkpoint: String,
+    pub write_counter: u64,
+}
+
+impl Clean {
+    pub(super) fn new(checkpoint: Option<String>, write_counter: Option<u64>) -> Option<Self> {
+        Some(Self { checkpoint: checkpoint?, write_counter: write_counter? })
+    }
+}
+
 /// An image of a volume on this agent.
 #[derive(Debug)]
 pub(crate) struct LocalCopy {
@@ -160,8 +178,7 @@ pub(crate) struct LocalCopy {
     pub(super) has_failed: bool,
     /// It was used for a repair. Other checkpoints may share the damaged object.
     pub(super) has_repaired: bool,
-    /// The mounted copy has the data of the checkpoint with this name while its write counter has this value.
-    pub(super) clean: Option<(String, u64)>,
+    pub(super) clean: Option<Clean>,
     /// When the copy was last examined for changes.
     pub(super) examined: Instant,
     /// How long that froze the file system, or may have if it failed.
@@ -211,7 +228,14 @@ pub(super) struct Waiter {
     pub volume_id: String,
     pub attachment: i64,
     pub access: Access,
-    pub result: Option<Result<(Uuid, Mounted), MountError>>,
+    pub result: Option<Result<Grant, MountError>>,
+}
+
+/// The copy that a waiter may use.
+#[derive(Debug)]
+pub(super) struct Grant {
+    pub copy_id: Uuid,
+    pub mounted: Mounted,
 }
 
 /// A step that is being executed.
@@ -236,8 +260,21 @@ pub(super) struct Failure {
     pub is_outage: bool,
     pub attempts: u32,
     pub retry_at: Instant,
-    /// The bytes that the attempt had transferred, and the total.
-    pub progress: (u64, u64),
+    /// The bytes that the attempt had transferred.
+    pub done_bytes: u64,
+    pub total_bytes: u64,
+}
+
+/// Damage in the store that the leader has yet to record.
+pub(super) struct PendingDamage {
+    pub reason: String,
+    pub expires: Instant,
+}
+
+/// A repair that the leader has yet to record.
+pub(super) struct PendingRepair {
+    pub offer: RepairOffer,
+    pub expires: Instant,
 }
 
 /// The state of a volume manager.
@@ -248,7 +285,7 @@ pub(crate) struct State {
     pub(super) copies: BTreeMap<Uuid, LocalCopy>,
     /// The ids of each volume's copies.
     pub(super) copy_ids: BTreeMap<String, BTreeSet<Uuid>>,
-    /// The volumes that the next pass looks at.
+    /// The volumes that the next pass examines.
     pub(super) scope: Scope,
     /// The volumes for which the last pass wanted a step, other than a periodic one.
     pub(super) unsettled: Option<BTreeSet<String>>,
@@ -256,6 +293,7 @@ pub(crate) struct State {
     pub(super) postponed: VecDeque<String>,
     /// The last pass wanted an eviction.
     pub(super) is_evicting: bool,
+    /// When a pass last examined all volumes.
     pub(super) reviewed: Instant,
     /// The checkpoint images by id, each with its prepared clones.
     pub(super) images: BTreeMap<String, Vec<Arc<TempFile>>>,
@@ -263,10 +301,9 @@ pub(crate) struct State {
     pub(super) next_waiter: u64,
     pub(super) running: BTreeMap<Lane, Running>,
     pub(super) failures: BTreeMap<Key, Failure>,
-    /// The damage to report, by the name of the checkpoint, and when each report ends.
-    pub(super) damage: BTreeMap<String, (String, Instant)>,
-    /// The repairs that the leader has yet to record, and when each offer ends.
-    pub(super) repaired: Vec<(RepairOffer, Instant)>,
+    /// By the name of the checkpoint.
+    pub(super) damage: BTreeMap<String, PendingDamage>,
+    pub(super) repaired: Vec<PendingRepair>,
     /// The verifications that have succeeded, by id, and until when each allows a deletion.
     pub(super) verified: BTreeMap<String, Instant>,
     /// The image directory is available.
@@ -320,17 +357,19 @@ impl State {
         self.copies.insert(copy.record.copy_id, copy);
     }
 
-    /// Removes a copy with its order. `None` if there is no such copy.
-    pub(super) fn remove_copy(&mut self, id: Uuid) -> Option<()> {
-        let volume_id = self.copies.remove(&id)?.record.volume_id;
+    /// Removes a copy with its order. Returns whether there was such a copy.
+    pub(super) fn remove_copy(&mut self, id: Uuid) -> bool {
+        let Some(volume_id) = self.copies.remove(&id).map(|copy| copy.record.volume_id) else { return false };
         if let Some(plan) = &mut self.plan {
             plan.orders.remove(&id);
         }
-        let ids = self.copy_ids.get_mut(&volume_id)?;
-        if ids.remove(&id) && ids.is_empty() {
-            self.copy_ids.remove(&volume_id);
+        if let Some(ids) = self.copy_ids.get_mut(&volume_id) {
+            ids.remove(&id);
+            if ids.is_empty() {
+                self.copy_ids.remove(&volume_id);
+            }
         }
-        Some(())
+        true
     }
 
     pub(super) fn copies_of(&self, volume_id: &str) -> impl Iterator<Item = &LocalCopy> + use<'_> {
@@ -349,8 +388,8 @@ impl State {
 
     /// Whether a sandbox uses the copy, or is about to.
     pub(super) fn is_in_use(&self, copy: &LocalCopy) -> bool {
-        let is_granted =
-            |waiter: &Waiter| matches!(&waiter.result, Some(Ok((id, _))) if *id == copy.record.copy_id);
+        let id = copy.record.copy_id;
+        let is_granted = |waiter: &Waiter| matches!(&waiter.result, Some(Ok(grant)) if grant.copy_id == id);
         copy.user != User::None || self.waiters.values().any(is_granted)
     }
 

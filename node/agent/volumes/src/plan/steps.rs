@@ -5,13 +5,14 @@ use std::time::{Duration, Instant};
 
 use sandkeeper_proto::v1::CopyAction;
 
+use super::state::Clean;
 use super::state::{LocalCopy, Plan, Running, State};
 use crate::step::{Capture, Key, Lane, Step};
 
 const MEASURE_INTERVAL: Duration = Duration::from_secs(2);
 /// The image directory is closed after this long without a mounted copy or any work.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
-/// The same, if the directory holds nothing that would make a later start faster.
+/// The shorter timeout of a directory that holds nothing that would make a later start faster.
 const EMPTY_TIMEOUT: Duration = Duration::from_secs(2);
 /// After a freeze, a volume runs for this many times as long before the agent freezes it again.
 const FREEZE_SPACING: u32 = 10;
@@ -34,7 +35,7 @@ enum Class {
 }
 
 impl Class {
-    fn of(step: &Step) -> Self {
+    fn for_step(step: &Step) -> Self {
         match step {
             Step::Create(..) | Step::Mount(_) | Step::Unmount(_) | Step::Save(_) => Self::Mount,
             Step::Capture(capture) if capture.has_guest() => Self::GuestCapture,
@@ -83,8 +84,8 @@ fn is_periodic(step: &Step) -> bool {
 impl State {
     /// Starts every step that can run now. The caller executes them and passes each result to `finish`.
     pub(crate) fn start_steps(&mut self, now: Instant) -> Vec<Running> {
-        self.damage.retain(|_, (_, until)| *until > now);
-        self.repaired.retain(|(_, until)| *until > now);
+        self.damage.retain(|_, damage| damage.expires > now);
+        self.repaired.retain(|repair| repair.expires > now);
         self.verified.retain(|_, until| *until > now);
         self.review_if_due(now);
         self.drop_obsolete();
@@ -95,7 +96,7 @@ impl State {
             return self.start(step, now).into_iter().collect();
         }
         let mut wanted = self.wanted_steps(now);
-        wanted.extend(self.evictions());
+        wanted.extend(self.plan_evictions());
         let urgent = wanted.iter().filter(|step| !is_periodic(step));
         self.unsettled = Some(urgent.filter_map(Step::volume_id).cloned().collect());
         self.forget_failures(&wanted, now);
@@ -158,9 +159,12 @@ impl State {
 
     /// Namespaces share twice the limit of a class. Each may hold at most as many slots as are still free.
     fn has_slot(&self, step: &Step) -> bool {
-        let class = Class::of(step);
-        let running =
-            self.running.values().map(|running| &running.step).filter(|other| Class::of(other) == class);
+        let class = Class::for_step(step);
+        let running = self
+            .running
+            .values()
+            .map(|running| &running.step)
+            .filter(|other| Class::for_step(other) == class);
         let own = running.clone().filter(|other| namespace(other) == namespace(step));
         own.count() + running.count() < 2 * class.limit()
     }
@@ -226,7 +230,7 @@ impl State {
     }
 
     /// Evictions depend on all volumes, so only a review begins them. The passes after it finish them.
-    fn evictions(&mut self) -> Vec<Step> {
+    fn plan_evictions(&mut self) -> Vec<Step> {
         let is_due = !self.stopping && (self.is_review() || self.is_evicting);
         let Some(plan) = self.plan.as_ref().filter(|_| is_due) else { return Vec::new() };
         let mut steps = self.cache_evictions(plan);
@@ -245,14 +249,16 @@ fn capture_step(plan: &Plan, copy: &LocalCopy, has_failed: bool, now: Instant) -
     }
     let waited = now.duration_since(copy.examined);
     let spacing = copy.frozen * FREEZE_SPACING;
-    if purpose.is_periodic() && (copy.record.is_machine || waited < plan.interval.max(spacing))
-        || has_failed && copy.mounted && waited < spacing
-    {
+    let is_early = purpose.is_periodic() && (copy.record.is_machine || waited < plan.interval.max(spacing));
+    let is_early_retry = has_failed && copy.mounted && waited < spacing;
+    if is_early || is_early_retry {
         return None;
     }
-    let clean = copy.clean.as_ref().zip(purpose.parent.as_ref());
-    let clean_at = clean.filter(|((name, _), head)| *name == head.name).map(|((_, counter), _)| *counter);
-    let clean_at = clean_at.filter(|_| !purpose.is_repair());
+    // A repair must upload the data even if it has not changed.
+    let is_parent =
+        |clean: &&Clean| purpose.parent.as_ref().is_some_and(|head| head.name == clean.checkpoint);
+    let clean = copy.clean.as_ref().filter(is_parent).filter(|_| !purpose.is_repair());
+    let clean_at = clean.map(|clean| clean.write_counter);
     let mut record = copy.record.clone();
     // The copy may have to grow for its overflow.
     if let Some(assignment) = plan.assignment_of(&record).filter(|_| record.is_machine && !copy.mounted) {

@@ -140,7 +140,10 @@ impl Bench {
                         parent_damage: self.damage.clone(),
                     },
                     Step::Verify(verify) if let Some(damage) = self.damage.clone() => {
-                        let fault = Fault::DamagedAmong(verify.checkpoints[0].name.clone(), damage);
+                        let fault = Fault::DamagedAmong {
+                            checkpoint: verify.checkpoints[0].name.clone(),
+                            reason: damage,
+                        };
                         self.state.finish(running, Err(fault), self.now);
                         continue;
                     }
@@ -307,7 +310,7 @@ fn the_next_attachment_waits_for_the_release_of_the_previous_one() {
     bench.change(|plan| plan.assignments[0].attachment = 2);
     let ticket = bench.state.add_waiter("a", 2, Access::Mount);
     assert!(bench.run().is_empty());
-    assert!(bench.state.waits_for("a").unwrap().0.contains("previous sandbox"));
+    assert!(bench.state.waits_for("a").unwrap().reason.contains("previous sandbox"));
     bench.state.release("a", 1);
     bench.run();
     assert!(bench.state.take_result(ticket).unwrap().is_ok());

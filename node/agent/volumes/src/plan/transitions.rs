@@ -6,11 +6,16 @@ use std::time::{Duration, Instant};
 use sandkeeper_proto::v1::{Checkpoint, VolumePlan};
 use sandkeeper_store::Progress;
 use tokio_util::sync::CancellationToken;
+use uuid::Uuid;
 
+use super::state::{Clean, Grant};
 use super::state::{Failure, Finished, LocalCopy, Plan, Running, Scope, State};
+use crate::disk_space::Shortfall;
 use crate::error::MountError;
 use crate::image_id::{image_id, image_of, is_image_of};
 use crate::record::{Record, reference};
+use crate::step::Capture;
+use crate::step::Mounted;
 use crate::step::{FREEZE_TIMEOUT, Fault, Lane, Outcome, Purpose, Snapshot, Source, Step, Upload};
 
 const FIRST_RETRY: Duration = Duration::from_millis(100);
@@ -32,7 +37,10 @@ fn is_current(old: &Purpose, now: &Purpose) -> bool {
 impl State {
     pub(crate) fn apply(&mut self, cluster_id: &str, mut plan: VolumePlan) {
         match (plan.changed.take(), Plan::new(cluster_id, plan), &mut self.plan) {
-            (None, new, _) => (self.plan, self.scope) = (Some(new), Scope::All),
+            (None, new, _) => {
+                self.plan = Some(new);
+                self.scope = Scope::All;
+            }
             (Some(changed), new, Some(plan)) => {
                 for volume_id in &changed.volume_ids {
                     self.scope.add(volume_id);
@@ -44,6 +52,7 @@ impl State {
                 plan.assignments.extend(new.assignments);
                 plan.orders.extend(new.orders.into_iter().filter(|(id, _)| self.copies.contains_key(id)));
             }
+            // A partial plan means nothing without the plan that it changes.
             (Some(_), _, None) => {}
         }
         self.drop_obsolete();
@@ -130,7 +139,12 @@ impl State {
     pub(super) fn start(&mut self, mut step: Step, now: Instant) -> Option<Running> {
         match &mut step {
             Step::Measure(_) => self.measured = now,
-            Step::Create(_, Source::Copy(id)) => self.remove_copy(*id)?,
+            Step::Create(_, Source::Copy(id)) => {
+                let existed = self.remove_copy(*id);
+                if !existed {
+                    return None;
+                }
+            }
             Step::Create(record, source @ Source::Clone(_)) => {
                 let image = image_id(record.matches.as_ref()?);
                 *source = self.images.get_mut(&image)?.pop().map_or(Source::Image(image), Source::Clone);
@@ -150,7 +164,7 @@ impl State {
             }
             Step::Evict(image) => drop(self.images.remove(image)?),
             // The first checkpoint with a digest gets its image.
-            Step::Rename(images) => images.retain(|(digest, _)| self.images.remove(digest).is_some()),
+            Step::Rename(images) => images.retain(|image| self.images.remove(&image.digest).is_some()),
             _ => {}
         }
         let plan = self.plan.as_ref();
@@ -188,7 +202,7 @@ impl State {
             self.scope = Scope::All;
         }
         let is_outage = matches!(result, Err(Fault::Unavailable(_)));
-        let is_damage = matches!(result, Err(Fault::DamagedAmong(..)));
+        let is_damage = matches!(result, Err(Fault::DamagedAmong { .. }));
         let error = match result {
             Ok(outcome) => {
                 self.succeed(step, outcome, now);
@@ -202,7 +216,7 @@ impl State {
                 }
                 Some(error)
             }
-            Err(Fault::DamagedAmong(checkpoint, error)) => {
+            Err(Fault::DamagedAmong { checkpoint, reason: error }) => {
                 self.report_damage(&checkpoint, &error, now);
                 delay = DAMAGE_RETRY;
                 Some(error)
@@ -238,7 +252,6 @@ impl State {
             }
         };
         if let Some(error) = error.clone() {
-            let progress = (done.progress.done(), done.progress.total());
             self.failures.insert(
                 key,
                 Failure {
@@ -247,7 +260,8 @@ impl State {
                     is_outage,
                     attempts: attempts + 1,
                     retry_at: now + delay,
-                    progress,
+                    done_bytes: done.progress.done(),
+                    total_bytes: done.progress.total(),
                 },
             );
         }
@@ -278,7 +292,8 @@ impl State {
         }
     }
 
-    fn succeed(&mut self, step: Step, outcome: Outcome, now: Instant) -> Option<()> {
+    /// Records the outcome of a step that has succeeded.
+    fn succeed(&mut self, step: Step, outcome: Outcome, now: Instant) {
         match (step, outcome) {
             (_, Outcome::Opened(images)) => {
                 self.images = images.into_iter().map(|image| (image, Vec::new())).collect();
@@ -287,7 +302,7 @@ impl State {
                 self.copies.values_mut().for_each(|copy| copy.upload = None);
             }
             (Step::Rename(images), _) => {
-                self.images.extend(images.into_iter().map(|(_, id)| (id, Vec::new())));
+                self.images.extend(images.into_iter().map(|image| (image.id, Vec::new())))
             }
             (Step::Close, _) => self.is_open = false,
             (_, Outcome::StorageFailed) => {
@@ -295,107 +310,38 @@ impl State {
                 self.copies.values_mut().for_each(|copy| copy.has_failed = copy.mounted);
             }
             (_, Outcome::Measured { shortfall, used, failed }) => {
-                for id in failed {
-                    self.copies.entry(id).and_modify(|copy| copy.has_failed = copy.mounted);
-                }
-                self.shortfall = shortfall;
-                if shortfall.bytes > 0 {
-                    self.cancel_pool_downloads();
-                }
-                if shortfall.is_urgent() {
-                    self.cancel_data_reads();
-                }
-                for (id, bytes) in used {
-                    self.copies.entry(id).and_modify(|copy| copy.used_bytes = Some(bytes));
-                }
+                self.record_measurement(shortfall, used, failed)
             }
             (Step::Create(mut record, _), outcome) => {
-                record.matches.take_if(|_| matches!(outcome, Outcome::Formatted));
-                let origin = record.matches.as_ref().filter(|head| !head.name.contains(&record.volume_id));
-                let origin = origin.map(image_id);
-                let copy = LocalCopy { unsaved: true, origin, ..LocalCopy::new(record, false, now) };
-                self.insert_copy(copy);
+                if matches!(outcome, Outcome::Formatted) {
+                    record.matches = None;
+                }
+                self.record_creation(record, now);
             }
             (Step::Mount(mut record), Outcome::Mounted { mounted, clean_at, repaired }) => {
                 record.repaired |= repaired;
-                for waiter in self.waiters.values_mut() {
-                    if waiter.volume_id == record.volume_id && waiter.attachment == record.attachment {
-                        waiter.result.get_or_insert_with(|| Ok((record.copy_id, mounted.clone())));
-                    }
-                }
-                let copy = self.copies.get_mut(&record.copy_id)?;
-                let matched = record.matches.take();
-                if !copy.mounted {
-                    copy.clean = matched.map(|checkpoint| checkpoint.name).zip(clean_at);
-                }
-                // An upload or a plan may have changed these while the step ran.
-                let Record { lineage, is_stale, .. } = copy.record.clone();
-                copy.record = Record { lineage, is_stale, ..record.clone() };
-                copy.unsaved = copy.record != record;
-                copy.mounted = true;
+                self.record_mount(record, &mounted, clean_at);
             }
             (Step::Unmount(record), _) => {
-                let copy = self.copies.get_mut(&record.copy_id)?;
+                let Some(copy) = self.copies.get_mut(&record.copy_id) else { return };
                 copy.mounted = false;
                 copy.has_failed = false;
             }
             (Step::Save(record), _) => {
-                let copy = self.copies.get_mut(&record.copy_id)?;
+                let Some(copy) = self.copies.get_mut(&record.copy_id) else { return };
                 copy.unsaved = copy.record != record;
             }
             (Step::Remove(record), _) => {
                 self.shortfall.reduce(record.used_bytes);
                 self.remove_copy(record.copy_id);
             }
-            (Step::Evict(image), _) => {
-                let mut pools = self.plan.as_ref()?.pools.iter().filter_map(|pool| pool.checkpoint.as_ref());
-                let freed = pools.find(|checkpoint| is_image_of(&image, checkpoint))?.used_bytes;
-                self.shortfall.reduce(freed);
-            }
-            (Step::Capture(capture), outcome) => {
-                let copy = self.copies.get_mut(&capture.record.copy_id)?;
-                let record = capture.record;
-                let purpose = capture.purpose;
-                copy.examined = now;
-                copy.frozen = Duration::ZERO;
-                let snapshot = match outcome {
-                    Outcome::Captured(mut snapshot) => {
-                        // The time of the image would make a stale copy look newer than the head.
-                        if let Some(lineage) = record.lineage.as_ref().filter(|_| record.is_stale) {
-                            snapshot.time = lineage.time().max(record.pin);
-                        }
-                        copy.frozen = snapshot.frozen;
-                        copy.record.repaired |= snapshot.repaired && !capture.mounted;
-                        copy.used_bytes = Some(snapshot.used_bytes);
-                        snapshot
-                    }
-                    _ if purpose.is_periodic() => return Some(()),
-                    _ => Snapshot {
-                        is_parent: true,
-                        clean_at: capture.clean_at,
-                        used_bytes: record.used_bytes,
-                        ..Snapshot::default()
-                    },
-                };
-                copy.is_undisturbed = true;
-                copy.upload = Some(Arc::new(Upload { record, purpose, snapshot, resume: None.into() }));
-            }
+            (Step::Evict(image), _) => self.record_eviction(&image),
+            (Step::Capture(capture), outcome) => self.record_capture(*capture, outcome, now),
             (Step::Upload(upload), Outcome::Uploaded { checkpoint, kept, parent_damage }) => {
                 if let Some(checkpoint) = checkpoint.as_ref().filter(|_| kept) {
                     self.images.entry(image_of(checkpoint)).or_default();
                 }
-                let damage = upload.purpose.parent.as_ref().zip(parent_damage);
-                if let Some((parent, reason)) = damage.as_ref().filter(|_| !upload.purpose.is_repair()) {
-                    self.report_damage(&parent.name, reason, now);
-                }
-                let copy = self.copies.get_mut(&upload.record.copy_id)?;
-                if damage.is_some() && upload.snapshot.is_parent {
-                    // The next capture takes a snapshot, from which the lost data is uploaded.
-                    copy.upload = None;
-                    copy.clean = None;
-                } else {
-                    copy.uploaded(&upload, checkpoint);
-                }
+                self.record_upload(&upload, checkpoint, parent_damage, now);
             }
             (Step::Verify(verify), _) => {
                 self.verified.insert(verify.id(), now + VERIFIED_FOR);
@@ -404,31 +350,134 @@ impl State {
                 self.offer_repair(*repair, replacement, now)
             }
             (Step::Download(download), _) => {
-                drop(self.images.insert(image_id(&download.checkpoint), Vec::new()))
+                self.images.insert(image_id(&download.checkpoint), Vec::new());
             }
             (Step::Prepare(image), Outcome::Prepared(file)) => {
-                self.images.get_mut(&image)?.push(Arc::new(file))
+                if let Some(clones) = self.images.get_mut(&image) {
+                    clones.push(Arc::new(file));
+                }
             }
             _ => {}
         }
-        Some(())
+    }
+
+    fn record_measurement(&mut self, shortfall: Shortfall, used: Vec<(Uuid, u64)>, failed: Vec<Uuid>) {
+        for id in failed {
+            self.copies.entry(id).and_modify(|copy| copy.has_failed = copy.mounted);
+        }
+        self.shortfall = shortfall;
+        if shortfall.bytes > 0 {
+            self.cancel_pool_downloads();
+        }
+        if shortfall.is_urgent() {
+            self.cancel_data_reads();
+        }
+        for (id, bytes) in used {
+            self.copies.entry(id).and_modify(|copy| copy.used_bytes = Some(bytes));
+        }
+    }
+
+    fn record_creation(&mut self, record: Record, now: Instant) {
+        // The name of a checkpoint contains the id of the volume that uploaded it.
+        let foreign_head = record.matches.as_ref().filter(|head| !head.name.contains(&record.volume_id));
+        let origin = foreign_head.map(image_id);
+        self.insert_copy(LocalCopy { unsaved: true, origin, ..LocalCopy::new(record, false, now) });
+    }
+
+    fn record_mount(&mut self, mut record: Record, mounted: &Mounted, clean_at: Option<u64>) {
+        for waiter in self.waiters.values_mut() {
+            if waiter.volume_id == record.volume_id && waiter.attachment == record.attachment {
+                waiter
+                    .result
+                    .get_or_insert_with(|| Ok(Grant { copy_id: record.copy_id, mounted: mounted.clone() }));
+            }
+        }
+        let Some(copy) = self.copies.get_mut(&record.copy_id) else { return };
+        let matched = record.matches.take();
+        if !copy.mounted {
+            copy.clean = Clean::new(matched.map(|checkpoint| checkpoint.name), clean_at);
+        }
+        // An upload or a plan may have changed these while the step ran.
+        let Record { lineage, is_stale, .. } = copy.record.clone();
+        copy.record = Record { lineage, is_stale, ..record.clone() };
+        copy.unsaved = copy.record != record;
+        copy.mounted = true;
+    }
+
+    /// Counts the image of a ready pool as freed until the next measurement.
+    fn record_eviction(&mut self, image: &str) {
+        let Some(plan) = &self.plan else { return };
+        let mut pools = plan.pools.iter().filter_map(|pool| pool.checkpoint.as_ref());
+        if let Some(checkpoint) = pools.find(|checkpoint| is_image_of(image, checkpoint)) {
+            self.shortfall.reduce(checkpoint.used_bytes);
+        }
+    }
+
+    /// Gives the copy its next upload.
+    fn record_capture(&mut self, capture: Capture, outcome: Outcome, now: Instant) {
+        let Capture { record, mounted, clean_at, purpose } = capture;
+        let Some(copy) = self.copies.get_mut(&record.copy_id) else { return };
+        copy.examined = now;
+        copy.frozen = Duration::ZERO;
+        let snapshot = match outcome {
+            Outcome::Captured(mut snapshot) => {
+                // The time of the image would make a stale copy look newer than the head.
+                if let Some(lineage) = record.lineage.as_ref().filter(|_| record.is_stale) {
+                    snapshot.time = lineage.time().max(record.pin);
+                }
+                copy.frozen = snapshot.frozen;
+                copy.record.repaired |= snapshot.repaired && !mounted;
+                copy.used_bytes = Some(snapshot.used_bytes);
+                snapshot
+            }
+            // The copy is unchanged, and nobody waits for a checkpoint.
+            _ if purpose.is_periodic() => return,
+            _ => Snapshot { is_parent: true, clean_at, used_bytes: record.used_bytes, ..Snapshot::default() },
+        };
+        copy.is_undisturbed = true;
+        copy.upload = Some(Arc::new(Upload { record, purpose, snapshot, resume: None.into() }));
+    }
+
+    fn record_upload(
+        &mut self,
+        upload: &Arc<Upload>,
+        checkpoint: Option<Checkpoint>,
+        parent_damage: Option<String>,
+        now: Instant,
+    ) {
+        let damage = upload.purpose.parent.as_ref().zip(parent_damage);
+        if let Some((parent, reason)) = damage.as_ref().filter(|_| !upload.purpose.is_repair()) {
+            self.report_damage(&parent.name, reason, now);
+        }
+        let Some(copy) = self.copies.get_mut(&upload.record.copy_id) else { return };
+        if damage.is_some() && upload.snapshot.is_parent {
+            // The next capture takes a snapshot, from which the lost data is uploaded.
+            copy.upload = None;
+            copy.clean = None;
+        } else {
+            copy.finish_upload(upload, checkpoint);
+        }
     }
 }
 
 impl LocalCopy {
-    fn uploaded(&mut self, upload: &Arc<Upload>, checkpoint: Option<Checkpoint>) {
-        if self.upload.take_if(|current| Arc::ptr_eq(current, upload)).is_none() {
+    fn finish_upload(&mut self, upload: &Arc<Upload>, checkpoint: Option<Checkpoint>) {
+        // A new plan may have made the upload obsolete while it ran.
+        if !self.upload.as_ref().is_some_and(|current| Arc::ptr_eq(current, upload)) {
             return;
         }
+        self.upload = None;
         let purpose = upload.purpose.clone();
-        if let (Some(lineage), Some(checkpoint)) = (&mut self.record.lineage, &checkpoint) {
+        if let Some(lineage) = &mut self.record.lineage
+            && let Some(checkpoint) = &checkpoint
+        {
             lineage.add_upload(checkpoint.digest.clone());
             self.unsaved = true;
         }
         if purpose.offer.is_some() && self.is_undisturbed {
             let stored_as = checkpoint.as_ref().map(reference).or_else(|| purpose.parent.clone());
             if self.mounted {
-                self.clean = stored_as.as_ref().map(|found| found.name.clone()).zip(upload.snapshot.clean_at);
+                self.clean = Clean::new(stored_as.map(|stored| stored.name), upload.snapshot.clean_at);
             } else {
                 self.record.matches = stored_as;
                 self.record.used_bytes = upload.snapshot.used_bytes;

@@ -83,7 +83,7 @@ fn an_unchanged_volume_is_uploaded_if_the_store_has_lost_a_part_of_it() {
 fn an_eviction_for_disk_space_reads_the_stored_data_until_that_is_urgent() {
     const GIB: u64 = 1 << 30;
     let with_free =
-        |free| Shortfall::of(Space { total: 200 * GIB, free, used: 0, inodes: 0, free_inodes: 0 });
+        |free| Shortfall::new(Space { total: 200 * GIB, free, used: 0, inodes: 0, free_inodes: 0 });
     let copy = record(&with_head("a", "c1"));
     let mut bench = Bench::new(std::slice::from_ref(&copy), false);
     bench.change(|plan| plan.orders.push(order(&copy, CopyAction::Cache)));
