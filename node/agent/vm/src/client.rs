@@ -56,6 +56,13 @@ impl From<io::Error> for Error {
     }
 }
 
+/// A call that has succeeded.
+struct Completed {
+    /// After a request for a task or a TCP connection, it leads into the guest.
+    socket: UnixStream,
+    state: State,
+}
+
 /// A client of the runner in one directory.
 #[derive(Clone, Debug)]
 pub struct Client {
@@ -85,17 +92,17 @@ impl Client {
 
     /// The VM's current state.
     pub async fn state(&self) -> Result<State, Error> {
-        Ok(self.call(Request::State).await?.1)
+        Ok(self.call(Request::State).await?.state)
     }
 
     /// Connects to the guest's supervisor, for one task.
     pub async fn task(&self) -> Result<UnixStream, Error> {
-        Ok(self.call(Request::Task).await?.0)
+        Ok(self.call(Request::Task).await?.socket)
     }
 
     /// Connects to a TCP port of the guest's loopback interface.
     pub async fn tcp(&self, port: u16) -> Result<UnixStream, Error> {
-        Ok(self.call(Request::Tcp(port)).await?.0)
+        Ok(self.call(Request::Tcp(port)).await?.socket)
     }
 
     /// Makes the guest write its changed files to its disks.
@@ -130,11 +137,11 @@ impl Client {
         spawn_blocking(move || Record::read(&directory)).await?
     }
 
-    async fn call(&self, request: Request) -> Result<(UnixStream, State), Error> {
+    async fn call(&self, request: Request) -> Result<Completed, Error> {
         let mut socket = self.connect().await?;
         protocol::write(&mut socket, &request).await?;
         match protocol::read(&mut socket, MAX_MESSAGE_BYTES).await? {
-            Response::Done(state) => Ok((socket, state)),
+            Response::Done(state) => Ok(Completed { socket, state }),
             Response::Refused(reason) => Err(Error::Refused(reason)),
             Response::Failed(reason) => Err(Error::Failed(reason)),
         }

@@ -17,7 +17,7 @@ pub(super) fn boot_id() -> io::Result<String> {
 
 /// Returns `dir/KIND-KEY`. If it is missing, removes the other files of that kind, and calls `build` with the path to
 /// write. `build` may also use that path with any extension.
-pub(super) fn get(
+pub(super) fn get_or_build(
     dir: &Path,
     kind: &str,
     key: &str,
@@ -57,12 +57,13 @@ mod tests {
     #[test]
     fn a_file_is_built_once_and_replaces_only_its_own_kind() {
         let dir = tempfile::tempdir().unwrap();
-        let build = |kind, key| get(dir.path(), kind, key, |path| fs::write(path, key)).unwrap();
+        let build = |kind, key| get_or_build(dir.path(), kind, key, |path| fs::write(path, key)).unwrap();
         let old = build("a", "1");
         let other = build("b", "1");
-        assert_eq!(get(dir.path(), "a", "1", |_| panic!("built again")).unwrap(), old);
-        let failed =
-            get(dir.path(), "a", "2", |path| fs::create_dir(path).and(Err(io::Error::other("full"))));
+        assert_eq!(get_or_build(dir.path(), "a", "1", |_| panic!("built again")).unwrap(), old);
+        let failed = get_or_build(dir.path(), "a", "2", |path| {
+            fs::create_dir(path).and(Err(io::Error::other("full")))
+        });
         assert!(failed.unwrap_err().to_string().ends_with("a-2: full"));
         assert_eq!(fs::read(build("a", "2")).unwrap(), b"2");
         assert!(other.exists() && fs::read_dir(dir.path()).unwrap().count() == 2);

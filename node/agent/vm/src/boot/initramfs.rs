@@ -27,8 +27,8 @@ pub fn initramfs(kernel: &Kernel, cache_dir: &Path) -> io::Result<PathBuf> {
     let mut hash = aws_lc_rs::digest::Context::new(&SHA256);
     hash.update(cache::boot_id()?.as_ref());
     hash.update(&archive);
-    let key = hash.finish().as_ref()[..8].iter().fold(0_u64, |key, byte| key << 8 | u64::from(*byte));
-    cache::get(cache_dir, "initramfs", &format!("{key:016x}"), |path| fs::write(path, archive))
+    let key = hex::encode(&hash.finish().as_ref()[..8]);
+    cache::get_or_build(cache_dir, "initramfs", &key, |path| fs::write(path, archive))
 }
 
 /// If a command fails, the kernel panics and the VM ends with the reason on its console.

@@ -32,7 +32,7 @@ fn build(program: &Path, kernel: Option<&Kernel>, cache_dir: &Path) -> io::Resul
         let changed = kernel.path().metadata().cannot("inspect the kernel")?.ctime();
         key = format!("{key}-{}-{changed}", kernel.release());
     }
-    cache::get(cache_dir, "program", &key, |disk| {
+    cache::get_or_build(cache_dir, "program", &key, |disk| {
         let mkfs = tools::mkfs_erofs()?;
         let files = disk.with_extension("files");
         source.copy_to(&files)?;

@@ -5,14 +5,13 @@ use std::path::PathBuf;
 use std::process::Command;
 
 use sandkeeper_supervisor::program::{STATIC, Source};
+use sandkeeper_system::programs;
 
 use crate::context::Context;
 
-/// The directories of `PATH`, and the standard ones that it may lack.
+/// The programs of this name in `PATH`, and in the standard directories that it may lack.
 fn candidates(name: &str) -> impl Iterator<Item = PathBuf> {
-    let mut dirs: Vec<_> = std::env::split_paths(&std::env::var_os("PATH").unwrap_or_default()).collect();
-    dirs.extend(["/usr/bin", "/usr/sbin", "/bin", "/sbin"].map(PathBuf::from));
-    dirs.into_iter().map(move |dir| dir.join(name)).filter(|path| path.is_absolute() && path.is_file())
+    programs::candidates(name, &["/usr/bin", "/usr/sbin", "/bin", "/sbin"])
 }
 
 fn not_found(what: &str, package: &str) -> io::Error {

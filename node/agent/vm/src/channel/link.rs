@@ -50,7 +50,8 @@ pub(super) async fn greet(
         }
         Err(io::Error::new(ErrorKind::InvalidData, "the guest does not complete the handshake"))
     };
-    Ok(tokio::try_join!(writer.write_all(&hello), welcome)?.1)
+    let ((), version) = tokio::try_join!(writer.write_all(&hello), welcome)?;
+    Ok(version)
 }
 
 /// The guest's half of the handshake.

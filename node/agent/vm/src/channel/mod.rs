@@ -35,13 +35,14 @@ pub const MAX_CONNECTIONS: usize = 3_072;
 const EARLIER_MAX_CONNECTIONS: usize = 512;
 /// How many of them only tasks may use, so that visitors of a port cannot lock out commands.
 const RESERVED_FOR_TASKS: usize = 64;
-/// yamux ends a session that exceeds this. It leaves room for requests, and for streams that are being closed.
+/// yamux ends a session that exceeds this. It allows for requests, and for streams that are being closed.
 const MAX_STREAMS: usize = 4 * MAX_CONNECTIONS;
 
 /// Agents recognize the error at [`MAX_CONNECTIONS`] by these words.
 pub(crate) const FULL: &str = "tasks and connections";
 
-fn full(limit: usize, reserved: usize) -> io::Error {
+/// The error for a session without a free permit.
+fn limit_error(limit: usize, reserved: usize) -> io::Error {
     let remedy = if limit < MAX_CONNECTIONS {
         "raise the limit with `sandkeeper start --cold`"
     } else {
@@ -155,7 +156,7 @@ impl Session {
             io::Result::Ok(MAX_CONNECTIONS)
         };
         let limit = *self.limit.get_or_try_init(ask).await?;
-        take().ok_or_else(|| full(limit, reserved))
+        take().ok_or_else(|| limit_error(limit, reserved))
     }
 
     async fn tunnel(&self, open: &Open, reserved: usize) -> io::Result<Tunnel> {
@@ -202,10 +203,12 @@ async fn drive(
             if waiting.is_some()
                 && let Poll::Ready(stream) = connection.poll_new_outbound(context)
             {
-                let (Ok(stream), Some(request)) = (stream, waiting.take()) else { return Poll::Ready(()) };
+                let request = waiting.take();
+                let Some((request, stream)) = request.zip(stream.ok()) else { return Poll::Ready(()) };
                 let _ = request.send(stream);
                 continue;
             }
+            // This also drives the connection. Any result ends the session: a stream, an error or its end.
             let _ = ready!(connection.poll_next_inbound(context));
             return Poll::Ready(());
         }
@@ -240,9 +243,11 @@ pub(crate) async fn serve<F: Future<Output = ()> + Send + 'static>(
             let mut next = pin!(receive(&mut packets, incoming));
             tokio::select! {
                 seed = &mut next => seed,
+                // After a session has ended, the port is still read until the next hello.
                 _ = futures::future::join(send, accept(theirs, &mut streams, handle.clone())) => next.await,
             }
         };
+        // The old session's streams end before the new session begins.
         streams.shutdown().await;
         seed = next?;
     }

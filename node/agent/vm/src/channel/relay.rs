@@ -22,7 +22,7 @@ const HEADER_BYTES: usize = 2;
 const MAX_CHUNK_BYTES: usize = (16 << 10) - HEADER_BYTES;
 /// How long the last bytes of a task whose caller is gone may take to be delivered.
 pub(crate) const TASK_LINGER: Duration = Duration::from_secs(1);
-/// The same for a TCP connection. Linux keeps an orphaned connection as long.
+/// How long the last bytes of a TCP connection may take. Linux keeps an orphaned connection as long.
 pub(crate) const TCP_LINGER: Duration = Duration::from_secs(60);
 /// yamux reports a reset only to a reader that has consumed everything, so a blocked relay polls for it.
 const RESET_POLL_INTERVAL: Duration = Duration::from_secs(1);

@@ -17,7 +17,7 @@ const LEAF: &str = "init.scope";
 /// The memory that the sandbox leaves to process 1 and the drivers, in KiB.
 const RESERVED_KIB: u64 = 12 << 10;
 /// How many milliseconds a freeze waits. A process that is in the kernel for longer stops before it leaves it.
-const FREEZE_ATTEMPTS: usize = 500;
+const FREEZE_WAIT_MILLIS: usize = 500;
 
 pub(super) fn create() -> io::Result<()> {
     // With this option, the sandbox cannot change its own limits.
@@ -46,7 +46,7 @@ pub(super) fn enter(processes: Option<u64>) -> io::Result<()> {
 
 pub(super) async fn freeze() -> io::Result<()> {
     write("cgroup.freeze", 1)?;
-    for _ in 0..FREEZE_ATTEMPTS {
+    for _ in 0..FREEZE_WAIT_MILLIS {
         if number(&format!("{GROUP}/cgroup.events"), "frozen") == Some(1) {
             break;
         }

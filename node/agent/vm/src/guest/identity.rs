@@ -96,7 +96,7 @@ pub(super) fn copy(original: &Path, target: &Path) -> io::Result<()> {
     write(&fs::read(original)?, target)
 }
 
-/// Like [`copy`], with the content itself.
+/// Replaces `target`, which may be a link, with a file that has `content`. A failure leaves it unchanged.
 fn write(content: &[u8], target: &Path) -> io::Result<()> {
     let new = target.with_file_name(".sandkeeper-new");
     let is_same_size = |found: fs::Metadata| found.is_file() && found.len() == content.len() as u64;

@@ -10,6 +10,7 @@ use nix::sys::signal::Signal::{SIGKILL, SIGTERM};
 use nix::sys::wait::{WaitStatus, waitpid};
 use nix::time::{ClockId, clock_settime};
 use nix::unistd::{Pid, sync};
+use sandkeeper_system::unix_time;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpStream, UnixStream};
 use tokio::sync::{Mutex, OnceCell, watch};
@@ -53,14 +54,13 @@ impl Init {
 
     pub(super) async fn handle(self: Arc<Self>, open: io::Result<Open>, mut stream: Stream) {
         let reply = match open.cannot("understand the request; start the sandbox cold to upgrade its guest") {
-            Ok(Open::Output) => return drop(self.output.send(stream).await),
+            Ok(Open::Output) => {
+                let _ = self.output.send(stream).await;
+                return;
+            }
             Ok(Open::Task) => {
-                return tunnel(
-                    stream,
-                    UnixStream::connect(SOCKET).await.cannot("reach the supervisor"),
-                    TASK_LINGER,
-                )
-                .await;
+                let supervisor = UnixStream::connect(SOCKET).await.cannot("reach the supervisor");
+                return tunnel(stream, supervisor, TASK_LINGER).await;
             }
             Ok(Open::Tcp(port)) => return tunnel(stream, connect(port).await, TCP_LINGER).await,
             Ok(Open::Control(request)) => self.execute(request).await,
@@ -110,6 +110,7 @@ impl Init {
         network::configure(spec.identity.network.as_ref()).await.cannot("configure the network")?;
         protocol::write(&mut launch, spec).await.cannot("start the sandbox")?;
         match protocol::read(&mut launch, MAX_REPLY_BYTES).await {
+            // The sandbox closes the socket without a reply once the workload runs.
             Err(error) if error.kind() == ErrorKind::UnexpectedEof => Ok(Reply::Done),
             reply => reply,
         }
@@ -132,8 +133,11 @@ impl Init {
     }
 
     fn signal(&self, number: i32) -> io::Result<()> {
-        let number = self.stop_signal.get().filter(|_| number == SIGTERM as i32).map_or(number, |stop| *stop);
-        let (Some(pid), Some(signal)) = (fork::ProcessId::new(self.pid), fork::Signal::new(number)) else {
+        let number = match self.stop_signal.get() {
+            Some(stop_signal) if number == SIGTERM as i32 => *stop_signal,
+            _ => number,
+        };
+        let Some((pid, signal)) = fork::ProcessId::new(self.pid).zip(fork::Signal::new(number)) else {
             return Err(io::Error::new(ErrorKind::InvalidInput, format!("{number} is not a signal")));
         };
         if self.exit_code.borrow().is_some() {
@@ -144,8 +148,7 @@ impl Init {
 }
 
 fn set_clock(time: SystemTime) -> io::Result<()> {
-    let since_epoch = time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-    clock_settime(ClockId::CLOCK_REALTIME, since_epoch.into()).cannot("set the clock")
+    clock_settime(ClockId::CLOCK_REALTIME, unix_time::since_epoch(time).into()).cannot("set the clock")
 }
 
 async fn connect(port: u16) -> io::Result<TcpStream> {

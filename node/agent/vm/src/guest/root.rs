@@ -17,12 +17,12 @@ use super::{devices, disk_image, identity, modules};
 use crate::context::Context;
 use crate::protocol::{Failure, IMAGE_DISK, ROOT_DISK, Spec, Volume};
 
-const NONE: MsFlags = MsFlags::empty();
+const NO_FLAGS: MsFlags = MsFlags::empty();
 const UNPRIVILEGED: MsFlags = MsFlags::MS_NOSUID.union(MsFlags::MS_NODEV);
 /// The layout is that of a container's disk. The options keep the layer independent of this copy of the image.
-const OVERLAY: &str = "upperdir=disk/data/upper,workdir=disk/data/work,index=off,metacopy=off";
+const OVERLAY_OPTIONS: &str = "upperdir=disk/data/upper,workdir=disk/data/work,index=off,metacopy=off";
 /// The kernel's file systems, with their paths and options.
-const KERNEL: [(&str, &str, &str); 7] = [
+const KERNEL_FILE_SYSTEMS: [(&str, &str, &str); 7] = [
     ("proc", "/proc", ""),
     ("sysfs", "/sys", ""),
     ("cgroup2", "/sys/fs/cgroup", ""),
@@ -71,16 +71,16 @@ pub(super) fn enter(spec: &Spec, memory_bytes: u64) -> Result<DiskReserve, Failu
         return Err(Failure { reason, needed_image: Some(image), ..Failure::default() });
     }
     let modules = modules::layer().map(|layer| format!(":{}", layer.display())).unwrap_or_default();
-    mount("overlay", "overlay", "root", NONE, &format!("lowerdir=image{modules},{OVERLAY}"))?;
+    mount("overlay", "overlay", "root", NO_FLAGS, &format!("lowerdir=image{modules},{OVERLAY_OPTIONS}"))?;
 
     // The initramfs cannot be pivoted. After a mere chroot, the kernel would refuse to create user namespaces.
     let outside = File::open(".")?;
     std::env::set_current_dir("root")?;
-    change(".".as_ref(), "/".as_ref(), MsFlags::MS_MOVE)?;
+    bind_or_move(".".as_ref(), "/".as_ref(), MsFlags::MS_MOVE)?;
     chroot(".").cannot("change the root")?;
     nix::unistd::fchdir(outside).map_err(io::Error::from)?;
 
-    for (kind, path, options) in KERNEL {
+    for (kind, path, options) in KERNEL_FILE_SYSTEMS {
         mount(kind, kind, path, MsFlags::MS_NOSUID, options)?;
     }
     for (path, size) in [("/dev", Tmpfs::dev(memory_bytes)), ("/dev/shm", Tmpfs::shm(memory_bytes))] {
@@ -152,7 +152,7 @@ pub(super) fn complete(spec: &Spec, user: &User, reserve: DiskReserve, memory_by
         warn(&error);
     }
     if spec.read_only_root {
-        restrict("/".as_ref(), MsFlags::MS_RDONLY)?;
+        remount("/".as_ref(), MsFlags::MS_RDONLY)?;
     }
     std::env::set_current_dir("/")
 }
@@ -197,7 +197,7 @@ fn mount_engine_storage(name: &str) -> io::Result<()> {
         chown(&stored, Some(original.uid()), Some(original.gid()))?;
         fs::set_permissions(&stored, original.permissions())?;
     }
-    change(&stored, &target, MsFlags::MS_BIND)
+    bind_or_move(&stored, &target, MsFlags::MS_BIND)
 }
 
 /// Whether `path` is more than a tree of empty directories, which packages install.
@@ -237,8 +237,8 @@ fn prepare_volume(volume: &Volume, at: &Path, user: &User) -> io::Result<PathBuf
 
 fn bind_volume(volume: &Volume, data: &Path) -> io::Result<()> {
     create_dir(&volume.path)?;
-    change(data, &volume.path, MsFlags::MS_BIND)?;
-    restrict(&volume.path, if volume.read_only { UNPRIVILEGED | MsFlags::MS_RDONLY } else { UNPRIVILEGED })
+    bind_or_move(data, &volume.path, MsFlags::MS_BIND)?;
+    remount(&volume.path, if volume.read_only { UNPRIVILEGED | MsFlags::MS_RDONLY } else { UNPRIVILEGED })
 }
 
 /// Mounts an ext4 disk, and grows its file system to the disk's size. The sandbox knows it as `path`.
@@ -252,7 +252,7 @@ fn mount_disk(serial: &str, at: &Path, read_only: bool, path: &Path) -> io::Resu
         attempt(MsFlags::MS_RDONLY, "").or_else(|_| attempt(MsFlags::MS_RDONLY, "noload"))
     } else {
         // Holes read as zeros, so the inode tables need no initialization.
-        attempt(NONE, "noinit_itable,discard,errors=remount-ro")
+        attempt(NO_FLAGS, "noinit_itable,discard,errors=remount-ro")
     };
     mounted.map_err(|error| {
         io::Error::other(format!(
@@ -280,8 +280,8 @@ fn add_files(is_bound: bool) -> io::Result<()> {
         // A bound file needs a mount point, which a copy also provides.
         let is_in_place = (is_bound && target.is_file()) || identity::copy(original, &target).is_ok();
         if is_bound || !is_in_place {
-            change(original, &target, MsFlags::MS_BIND)?;
-            restrict(&target, UNPRIVILEGED | MsFlags::MS_RDONLY)?;
+            bind_or_move(original, &target, MsFlags::MS_BIND)?;
+            remount(&target, UNPRIVILEGED | MsFlags::MS_RDONLY)?;
         }
     }
     // Most images have this link already.
@@ -290,13 +290,13 @@ fn add_files(is_bound: bool) -> io::Result<()> {
 }
 
 /// Binds or moves a mount.
-fn change(source: &Path, target: &Path, flags: MsFlags) -> io::Result<()> {
+fn bind_or_move(source: &Path, target: &Path, flags: MsFlags) -> io::Result<()> {
     nix::mount::mount(Some(source), target, None::<&str>, flags, None::<&str>)
         .cannot(format_args!("mount {}", target.display()))
 }
 
-fn restrict(path: &Path, flags: MsFlags) -> io::Result<()> {
-    change(path, path, MsFlags::MS_REMOUNT | MsFlags::MS_BIND | flags)
+fn remount(path: &Path, flags: MsFlags) -> io::Result<()> {
+    bind_or_move(path, path, MsFlags::MS_REMOUNT | MsFlags::MS_BIND | flags)
 }
 
 fn create_dir(path: &Path) -> io::Result<()> {

@@ -70,6 +70,7 @@ fn run(launch: &mut Option<Launch>, listener: UnixListener, output: PipeWriter) 
     let spec: Spec = block_on(protocol::read(socket, MAX_REQUEST_BYTES))?;
     let mut config = prepare(&spec, output)?;
     if spec.no_init && spec.command != [PAUSE] {
+        // The workload must be process 1 of the namespace, so the child becomes the supervisor.
         if let Fork::Parent(_) = fork::fork()? {
             return Err(exec(&spec, &config));
         }
@@ -110,9 +111,10 @@ fn configure(spec: &Spec, reserve: DiskReserve, memory_bytes: u64) -> io::Result
     let mut user = Accounts::load().find(&spec.user).map_err(io::Error::other)?;
     root::complete(spec, &user, reserve, memory_bytes)?;
 
-    let (_, most) = getrlimit(Resource::RLIMIT_NOFILE)?;
-    let open_files = spec.open_files.unwrap_or(most);
-    setrlimit(Resource::RLIMIT_NOFILE, open_files, most.max(open_files)).cannot("limit the open files")?;
+    let (_, hard_limit) = getrlimit(Resource::RLIMIT_NOFILE)?;
+    let open_files = spec.open_files.unwrap_or(hard_limit);
+    setrlimit(Resource::RLIMIT_NOFILE, open_files, hard_limit.max(open_files))
+        .cannot("limit the open files")?;
     setrlimit(Resource::RLIMIT_CORE, 0, 0)?;
     if !spec.allow_setuid {
         prctl::set_no_new_privs()?;

@@ -89,7 +89,8 @@ pub fn write(mut stream: impl Read, mut image: impl Write) -> io::Result<Key> {
     for position in 0.. {
         plain.clear();
         sealed.clear();
-        if (&mut stream).take(CHUNK_BYTES as u64).read_to_end(&mut plain)? > 0 {
+        (&mut stream).take(CHUNK_BYTES as u64).read_to_end(&mut plain)?;
+        if !plain.is_empty() {
             compressor.compress_to_buffer(&plain, &mut sealed)?;
         }
         cipher
@@ -130,6 +131,7 @@ pub fn read(mut image: impl Read, key: &Key, mut deliver: impl FnMut(&[u8])) -> 
         let compressed = cipher
             .open_in_place(nonce(position), Aad::from(HEADER), sealed)
             .map_err(|_| damaged("fails authentication"))?;
+        // Only the empty chunk proves that the image is not truncated.
         if compressed.is_empty() {
             break;
         }

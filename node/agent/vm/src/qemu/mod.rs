@@ -156,9 +156,8 @@ impl Qemu {
             let path = paths.find(|path| path.is_file()).ok_or(Error::Firmware(name))?;
             digest.update(&fs::read(&path).map_err(Error::file(&path))?);
         }
-        let digest =
-            digest.finish().as_ref().iter().take(8).fold(0_u64, |sum, byte| sum << 8 | u64::from(*byte));
-        Ok(Self { program: resolved, version, firmware_digest: format!("{digest:016x}") })
+        let firmware_digest = hex::encode(&digest.finish().as_ref()[..8]);
+        Ok(Self { program: resolved, version, firmware_digest })
     }
 
     /// The version, such as `7.2.22`.

@@ -176,6 +176,7 @@ fn boot(machine: &Machine, kernel: &Path, timeout: Duration) -> Result<(), BootE
         .spawn()
         .map_err(failed)?;
     let (sender, receiver) = mpsc::channel();
+    // A booted kernel panics, and QEMU then exits. After a timeout, the kill ends the reading thread.
     let output = thread::scope(|scope| {
         scope.spawn(move || {
             let mut output = Vec::new();

@@ -12,7 +12,7 @@ use tokio::time::sleep;
 use super::guest::{self, Guest};
 use super::image;
 use super::record::{End, Recorder};
-use super::server::Order;
+use super::server::ChangeRequest;
 use super::start::Storage;
 use super::wire::{Change, State};
 use crate::context::Context;
@@ -47,7 +47,7 @@ impl Control<'_> {
     /// Returns once the VM is saved. If it is cancelled, no key has been recorded.
     pub(super) async fn run(
         mut self,
-        mut orders: mpsc::Receiver<Order>,
+        mut changes: mpsc::Receiver<ChangeRequest>,
         mut signals: LocalBoxStream<'_, i32>,
     ) -> Key {
         let mut terminating = false;
@@ -61,7 +61,7 @@ impl Control<'_> {
                 () = sleep(SYNC_INTERVAL), if terminating && !self.is_paused() => {
                     let _ = guest::request(&self.guest.session, Request::Sync).await;
                 }
-                Some((change, caller)) = orders.recv() => {
+                Some(ChangeRequest { change, reply }) = changes.recv() => {
                     let result = match change {
                         Change::Pause => self.pause().await,
                         Change::Resume => self.resume().await,
@@ -70,7 +70,7 @@ impl Control<'_> {
                             Err(error) => Err(error).cannot("save the memory"),
                         },
                     };
-                    let _ = caller.send(result);
+                    let _ = reply.send(result);
                 }
             }
         }

@@ -50,6 +50,7 @@ impl Guest {
     /// Collects the rest of the output, and asks the guest to power off.
     pub(super) async fn shut_down(&self) {
         let mut copied = self.copied.clone();
+        // This returns when the copier ends, and so drops the sender.
         let _ = timeout(SHUTDOWN_TIMEOUT, copied.wait_for(|_| false)).await;
         self.power_off().await;
     }

@@ -32,7 +32,8 @@ use crate::qemu::{Accelerator, Arguments};
 pub(super) const KERNEL: &str = "/kernel";
 /// Where QEMU finds the guest's initramfs.
 pub(super) const INITRAMFS: &str = "/initramfs";
-const SYSTEM: [&str; 7] = ["/usr", "/bin", "/lib", "/lib64", "/etc/ld.so.cache", "/dev/null", "/dev/urandom"];
+const SYSTEM_PATHS: [&str; 7] =
+    ["/usr", "/bin", "/lib", "/lib64", "/etc/ld.so.cache", "/dev/null", "/dev/urandom"];
 const NONE: Option<&str> = None;
 
 /// Forks a child that is process 1 of a new PID namespace.
@@ -127,7 +128,7 @@ fn enter_root(spec: &Spec, root: &Path) -> io::Result<()> {
 
 /// The system's files, and those of a QEMU that is installed elsewhere.
 fn visible_paths(program: &Path) -> Vec<PathBuf> {
-    let mut paths = Vec::from(SYSTEM.map(PathBuf::from));
+    let mut paths = Vec::from(SYSTEM_PATHS.map(PathBuf::from));
     if let Some(prefix) = program.parent().and_then(Path::parent).filter(|_| !program.starts_with("/usr")) {
         paths.push(program.to_owned());
         paths.extend(["lib", "lib64", "share"].map(|name| prefix.join(name)));

@@ -63,6 +63,7 @@ fn prepare(spec: &Spec) -> io::Result<(Arguments, Ends)> {
     let kernel = Path::new(jail::KERNEL);
     let mut arguments = Arguments::new(&spec.machine, kernel, spec.memory_bytes, spec.cpus, KERNEL_ARGUMENTS);
     arguments.initramfs(Path::new(jail::INITRAMFS));
+    // The guest must not run before the runner has deleted its memory image and dropped its privileges.
     arguments.paused();
     let (monitor, theirs) = UnixStream::pair()?;
     arguments.monitor(theirs.into());
@@ -72,6 +73,7 @@ fn prepare(spec: &Spec) -> io::Result<(Arguments, Ends)> {
     for disk in &spec.disks {
         let file = File::options().read(true).write(!disk.read_only).open(&disk.path);
         let file = file.cannot(format!("open {}", disk.path.display()))?;
+        // A save syncs the disks, and by then the runner can open no file.
         disks.push(file.try_clone()?);
         arguments.disk(file.into(), disk.read_only, &disk.serial);
     }

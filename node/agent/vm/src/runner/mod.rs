@@ -47,10 +47,11 @@ use self::record::Recorder;
 pub use self::record::{End, Record, StartError};
 use self::server::Shared;
 pub use self::spec::{Disk, Spec, Tap};
-use self::start::{Failed, Vm};
+use self::start::{AttemptError, Vm};
 use self::text::printable;
 use self::wire::State;
 use crate::context::Context;
+use crate::memory::Key;
 use crate::protocol::{Reply, Request};
 
 /// The runner's first argument. The second is the directory that [`Spec::write`] has prepared.
@@ -90,9 +91,9 @@ fn run_in(directory: &Path) -> io::Result<u8> {
         let launched = launch::launch(&spec, directory)?;
         let runtime = runtime.insert(tokio::runtime::Builder::new_current_thread().enable_all().build()?);
         runtime.block_on(async {
-            let (orders, receiver) = mpsc::channel(1);
+            let (changes, receiver) = mpsc::channel(1);
             let state = watch::Sender::new(State::Starting);
-            let shared = Arc::new(Shared { state, session: OnceLock::new(), orders });
+            let shared = Arc::new(Shared { state, session: OnceLock::new(), changes });
             let serving = server::serve(tokio::net::UnixListener::from_std(listener)?, Arc::clone(&shared));
             server = Some(AbortOnDropHandle::new(tokio::spawn(serving)));
             supervise(spec, directory, launched, &shared, receiver, &mut recorder).await
@@ -123,13 +124,20 @@ fn listen(directory: &Path) -> io::Result<UnixListener> {
     Ok(listener)
 }
 
+/// What has ended the supervision of a running VM.
+enum Stopped {
+    Saved(Key),
+    /// The result of [`Request::Wait`].
+    WaitEnded(io::Result<Reply>),
+}
+
 /// Runs the VM to its end. QEMU has exited when this returns `Ok`.
 async fn supervise(
     spec: Spec,
     directory: &Path,
     launched: Launched,
     shared: &Shared,
-    orders: mpsc::Receiver<server::Order>,
+    changes: mpsc::Receiver<server::ChangeRequest>,
     recorder: &mut Recorder,
 ) -> io::Result<End> {
     let signals = control::signals()?;
@@ -138,11 +146,11 @@ async fn supervise(
 
     let Vm { qmp, guest, storage } = match start::start(spec, directory, launched.ends, recorder).await {
         Ok(vm) => vm,
-        Err(Failed::Certain(error)) => {
+        Err(AttemptError::Certain(error)) => {
             qemu.kill().await;
             return Ok(End::NotStarted(error));
         }
-        Err(Failed::Symptom(error)) => {
+        Err(AttemptError::Symptom(error)) => {
             let Crash { reason, stream_rejected, .. } = qemu.explain(&error.to_string()).await;
             return Ok(End::NotStarted(if stream_rejected {
                 StartError::MemoryLost(format!("the memory image does not fit this VM: {reason}"))
@@ -156,18 +164,18 @@ async fn supervise(
 
     let control = Control { qmp, guest: &guest, storage, state: &shared.state, recorder };
     // The session ends when QEMU exits.
-    let reply = tokio::select! {
-        key = control.run(orders, signals) => Err(key),
-        reply = guest.session.request(Request::Wait) => Ok(reply),
+    let stopped = tokio::select! {
+        key = control.run(changes, signals) => Stopped::Saved(key),
+        reply = guest.session.request(Request::Wait) => Stopped::WaitEnded(reply),
     };
-    let end = match reply {
-        Err(key) => End::Saved(key),
-        Ok(Ok(Reply::Exited { code, out_of_memory })) => {
+    let end = match stopped {
+        Stopped::Saved(key) => End::Saved(key),
+        Stopped::WaitEnded(Ok(Reply::Exited { code, out_of_memory })) => {
             guest.shut_down().await;
             let _ = timeout(SHUTDOWN_TIMEOUT, qemu.exited()).await;
             End::Exited { code, out_of_memory }
         }
-        Ok(other) => {
+        Stopped::WaitEnded(other) => {
             let error = other.map_or_else(|error| error, guest::unexpected);
             let symptom = format!("lost the connection to the guest: {error}");
             let Crash { reason, out_of_memory, .. } = qemu.explain(&symptom).await;

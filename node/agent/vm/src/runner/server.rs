@@ -17,20 +17,23 @@ use super::wire::{Change, MAX_MESSAGE_BYTES, Request, Response, State};
 use crate::channel::{MAX_CONNECTIONS, Session, TASK_LINGER, TCP_LINGER, Tunnel};
 use crate::protocol;
 
-/// The limit of the agent's connections. The guest's is lower, which leaves room for other requests.
+/// The limit of the agent's connections. The guest's is lower, which leaves capacity for other requests.
 const MAX_CLIENTS: usize = MAX_CONNECTIONS + 128;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 const ACCEPT_RETRY: Duration = Duration::from_millis(50);
 
 /// A state change, and the channel for its result.
-pub(super) type Order = (Change, oneshot::Sender<io::Result<()>>);
+pub(super) struct ChangeRequest {
+    pub(super) change: Change,
+    pub(super) reply: oneshot::Sender<io::Result<()>>,
+}
 
 /// What the server shares with the VM's owner.
 pub(super) struct Shared {
     pub(super) state: watch::Sender<State>,
     /// Set before the state leaves [`State::Starting`].
     pub(super) session: OnceLock<Session>,
-    pub(super) orders: mpsc::Sender<Order>,
+    pub(super) changes: mpsc::Sender<ChangeRequest>,
 }
 
 pub(super) async fn serve(listener: UnixListener, shared: Arc<Shared>) {
@@ -92,7 +95,7 @@ impl Shared {
             Request::Change(Change::Pause) if state == State::Saving => {}
             Request::Change(change) => {
                 let (sender, result) = oneshot::channel();
-                let _ = self.orders.send((change, sender)).await;
+                let _ = self.changes.send(ChangeRequest { change, reply: sender }).await;
                 // The VM has ended. The connection stays open until the runner has recorded that and exits.
                 let Ok(result) = result.await else { return std::future::pending().await };
                 result?;

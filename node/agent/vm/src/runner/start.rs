@@ -36,14 +36,15 @@ pub(super) struct Storage {
     pub(super) timeout: Duration,
 }
 
-pub(super) enum Failed {
+/// Why a boot or a restore has failed.
+pub(super) enum AttemptError {
     /// The cause is known.
     Certain(StartError),
     /// QEMU's exit or the console may reveal the cause.
     Symptom(io::Error),
 }
 
-impl From<io::Error> for Failed {
+impl From<io::Error> for AttemptError {
     fn from(error: io::Error) -> Self {
         Self::Symptom(error)
     }
@@ -55,29 +56,30 @@ pub(super) async fn start(
     directory: &Path,
     ends: Ends,
     recorder: &mut Recorder,
-) -> Result<Vm, Failed> {
+) -> Result<Vm, AttemptError> {
     let Ends { monitor, port, disks, incoming } = ends;
     let limit = image::transfer_timeout(spec.memory_bytes);
     let restores = incoming.is_some();
     let loading = match (incoming, spec.restore, &spec.memory_image) {
         (Some(pipe), Some(key), Some(path)) => Some(image::load(path, key, pipe)),
         (Some(_), ..) => {
-            return Err(Failed::Certain(StartError::Host("a restore needs a memory image".to_owned())));
+            return Err(AttemptError::Certain(StartError::Host("a restore needs a memory image".to_owned())));
         }
         (None, ..) => None,
     };
     let mut qmp = within(limit, "QEMU did not start", async {
         if let Some(loading) = loading {
             // Damage to the image comes first, since it also makes QEMU fail.
-            loading.await.map_err(io::Error::from)?.map_err(Failed::Certain)?;
+            loading.await.map_err(io::Error::from)?.map_err(AttemptError::Certain)?;
         }
-        let mut qmp = Qmp::connect(asynchronous(monitor)?).await?;
+        let mut qmp = Qmp::connect(into_async(monitor)?).await?;
         qmp.loaded().await?;
         Ok(qmp)
     })
     .await?;
 
-    let host = |error: io::Error| Failed::Certain(StartError::Host(printable(error)));
+    let host = |error: io::Error| AttemptError::Certain(StartError::Host(printable(error)));
+    // This is recorded before the image is deleted, so that nobody tries to restore it again.
     if restores {
         recorder.update(|record| record.memory_consumed = true).cannot("write the record").map_err(host)?;
     }
@@ -90,7 +92,7 @@ pub(super) async fn start(
     qmp.resume().await?;
 
     let guest = within(START_TIMEOUT, "the guest did not start", async {
-        let guest = Guest::connect(asynchronous(port)?).await?;
+        let guest = Guest::connect(into_async(port)?).await?;
         let time = SystemTime::now();
         let request = if restores {
             Request::Resume { time, identity: Some(Box::new(spec.guest.identity)) }
@@ -102,7 +104,7 @@ pub(super) async fn start(
             Reply::Failed(failure) => {
                 guest.power_off().await;
                 let failure = Failure { reason: printable(&failure.reason), ..failure };
-                Err(Failed::Certain(StartError::Guest(failure)))
+                Err(AttemptError::Certain(StartError::Guest(failure)))
             }
             reply => Err(unexpected(reply).into()),
         }
@@ -115,13 +117,13 @@ pub(super) async fn start(
 async fn within<T>(
     limit: Duration,
     what: &str,
-    step: impl Future<Output = Result<T, Failed>>,
-) -> Result<T, Failed> {
+    step: impl Future<Output = Result<T, AttemptError>>,
+) -> Result<T, AttemptError> {
     let late = |_| Err(io::Error::other(format!("{what} within {limit:?}")).into());
     timeout(limit, step).await.unwrap_or_else(late)
 }
 
-fn asynchronous(socket: StdStream) -> io::Result<UnixStream> {
+fn into_async(socket: StdStream) -> io::Result<UnixStream> {
     socket.set_nonblocking(true)?;
     UnixStream::from_std(socket)
 }
