@@ -1,4 +1,7 @@
 //! Serves one TCP connection of a sandbox.
+//!
+//! The sandbox has *chosen* an address, and may then name a server in TLS or HTTP. An *early* connection leads to the
+//! chosen address, and is opened before that name is known.
 
 use std::io;
 use std::net::SocketAddrV4;
@@ -9,13 +12,13 @@ use sandkeeper_proto::v1::EgressProtocol;
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::time::timeout;
 
-use crate::dial::{CONNECT_TIMEOUT, Content, Dialer, Io, Unreached};
+use crate::dial::{CONNECT_TIMEOUT, Content, DialError, Dialer, Io};
 use crate::handshake::Syn;
 use crate::http::{Forwarder, relay};
 use crate::log::Stopped;
 use crate::policy::Destination;
 use crate::sandbox::{Connection, Slot, Socket};
-use crate::sniff::{Protocol, sniff};
+use crate::sniff::{Protocol, Sniffed, sniff};
 use crate::stream::Stream;
 use sandkeeper_egress_rules::Name;
 
@@ -65,22 +68,23 @@ pub(crate) async fn serve(
     let sandbox = Arc::clone(&connection.sandbox);
     let name = dialer.identify(&sandbox, chosen).await;
     let host = || name.as_ref().map_or_else(|| chosen.ip().to_string(), Name::to_string);
-    let fail = |arrival: Arrival, Unreached { stopped, cause }| {
+    let fail = |arrival: Arrival, DialError { stopped, cause }| {
         sandbox.record(EgressProtocol::Tcp, host(), chosen.port(), Err(&stopped));
         arrival.reject(cause)
     };
     if !sandbox.policy().inspects(name.as_ref(), chosen.port()) {
         let server = match dialer.reach(&connection, name.as_ref(), chosen, Content::Opaque).await {
             Ok(server) => server,
-            Err(unreached) => return fail(arrival, unreached),
+            Err(error) => return fail(arrival, error),
         };
         sandbox.record(EgressProtocol::Tcp, host(), chosen.port(), Ok(""));
         relay(&connection, arrival.accept(slot).await?, server.stream).await;
         return Ok(());
     }
+    // The server is dialled before the handshake completes, so that the sandbox's `connect` has its result.
     let early = match dialer.dial_early(&connection, name.as_ref(), chosen).await {
         Ok(early) => early,
-        Err(unreached) => return fail(arrival, unreached),
+        Err(error) => return fail(arrival, error),
     };
     let mut client = BufReader::with_capacity(1, arrival.accept(slot).await?);
     let Some(mut server) = early else {
@@ -116,10 +120,11 @@ async fn inspect(
     chosen: SocketAddrV4,
 ) -> io::Result<()> {
     let sandbox = Arc::clone(&connection.sandbox);
-    match sniff(socket).await? {
-        (Protocol::Http, client) => Forwarder::new(dialer, connection, chosen).serve_plain(client).await,
-        (Protocol::Other, client) => pass(&dialer, &connection, client, None, chosen, Content::Opaque).await,
-        (Protocol::Tls { name, protocols }, client) => {
+    let Sniffed { protocol, stream: client } = sniff(socket).await?;
+    match protocol {
+        Protocol::Http => Forwarder::new(dialer, connection, chosen).serve_plain(client).await,
+        Protocol::Other => pass(&dialer, &connection, client, None, chosen, Content::Opaque).await,
+        Protocol::Tls { name, protocols } => {
             let policy = sandbox.policy();
             let host = name.as_ref().and_then(|name| Some((name, policy.host(name, chosen.port())?)));
             let Some((name, host)) = host else {

@@ -24,6 +24,7 @@ use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
 use crate::log::Stopped;
+use crate::policy::Refusal;
 use crate::policy::{Destination, Policy};
 use crate::sandbox::{Connection, Route, Sandbox};
 use crate::stream::Stream;
@@ -44,7 +45,8 @@ pub const PRIVATE_NETWORKS: [Ipv4Net; 6] = [
 /// These never lead to a server.
 const SPECIAL_NETWORKS: [Ipv4Net; 3] =
     [network([0, 0, 0, 0], 8), network([127, 0, 0, 0], 8), network([224, 0, 0, 0], 3)];
-/// Sandboxes get addresses of this range (RFC 2544) for names that only the upstream proxy can resolve.
+/// Sandboxes get *placeholders*, addresses of this range (RFC 2544), for names that only the upstream proxy can
+/// resolve.
 pub(crate) const PLACEHOLDERS: Ipv4Net = network([198, 18, 0, 0], 15);
 
 /// The limit on each attempt to connect, and on a TLS handshake.
@@ -55,7 +57,7 @@ const MAX_ATTEMPTS: usize = 3;
 pub(crate) const MAX_ADDRESSES: usize = 256;
 /// The limit on each of two attempts to look up a name. The C library waits 5 s twice.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(10);
-/// The same with an upstream proxy. A placeholder must arrive before the sandbox gives up.
+/// The limit on each lookup with an upstream proxy. A placeholder must arrive before the sandbox gives up.
 const UPSTREAM_LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 /// The most names that are looked up to identify an address, and how often that happens for a port.
 const MAX_SEARCHED: usize = 16;
@@ -91,13 +93,13 @@ pub(crate) struct Dialed {
 }
 
 /// Why there is no connection to a server.
-pub(crate) struct Unreached {
+pub(crate) struct DialError {
     pub stopped: Stopped,
     /// How the sandbox's `connect` fails.
     pub cause: io::ErrorKind,
 }
 
-impl From<Stopped> for Unreached {
+impl From<Stopped> for DialError {
     fn from(stopped: Stopped) -> Self {
         Self { stopped, cause: io::ErrorKind::ConnectionRefused }
     }
@@ -151,9 +153,9 @@ impl Dialer {
         self.upstream.is_some()
     }
 
-    /// `Err`: why the policy forbids looking up `name`.
+    /// Checks that the policy allows looking up `name`.
     pub(crate) fn check_lookup(&self, policy: &Policy, name: &Name) -> Result<(), Stopped> {
-        policy.check_lookup(name, self.name_server).map_err(Stopped::Refused)
+        policy.check_lookup(name, self.name_server).map_err(Stopped::from)
     }
 
     /// The caller must have checked the name.
@@ -180,6 +182,7 @@ impl Dialer {
             return None;
         }
         let search = async {
+            // The lock is held throughout, so that concurrent connections share one search.
             let mut searched = sandbox.searched.lock().await;
             searched.retain(|_, time| time.elapsed() < SEARCH_INTERVAL);
             if searched.contains_key(&port) {
@@ -211,20 +214,22 @@ impl Dialer {
         connection: &Connection,
         name: Option<&Name>,
         chosen: SocketAddrV4,
-    ) -> Result<Option<BufReader<Stream>>, Unreached> {
+    ) -> Result<Option<BufReader<Stream>>, DialError> {
         let address = *chosen.ip();
         if self.is_behind_upstream(address) || self.check(address).is_err() {
             return Ok(None);
         }
         let name = match name {
-            Some(name) if self.still_has(&connection.sandbox, name, address).await => Some(name),
+            Some(name) if self.confirm_answer(&connection.sandbox, name, address).await => Some(name),
             _ => None,
         };
         let to = Destination { name: name.cloned(), address: Some(address), port: chosen.port() };
-        let may_be_denied = name.is_none() && connection.sandbox.policy().denies_names();
-        if may_be_denied
-            || connection.follow(Route { to, is_by_name: name.is_some(), passes_tls: false }).is_err()
-        {
+        // The name that the sandbox has yet to send may be a denied one.
+        if name.is_none() && connection.sandbox.policy().denies_names() {
+            return Ok(None);
+        }
+        let followed = connection.follow(Route { to, is_by_name: name.is_some(), passes_tls: false });
+        if followed.is_err() {
             return Ok(None);
         }
         let stream = attempt(async { tuned(TcpStream::connect(chosen).await?) }).await?;
@@ -232,15 +237,15 @@ impl Dialer {
     }
 
     /// Whether an address that the sandbox was given still belongs to its name. This renews an expired answer.
-    async fn still_has(&self, sandbox: &Sandbox, name: &Name, address: Ipv4Addr) -> bool {
-        if !sandbox.recall(address, name)
+    async fn confirm_answer(&self, sandbox: &Sandbox, name: &Name, address: Ipv4Addr) -> bool {
+        if !sandbox.touch_answer(address, name)
             && self.check_lookup(&sandbox.policy(), name).is_ok()
             && let Ok(found) = self.look_up(name, RecordType::A).await
             && addresses(&found).any(|current| current == address)
         {
             sandbox.remember(address, name);
         }
-        sandbox.recall(address, name)
+        sandbox.touch_answer(address, name)
     }
 
     /// Connects to the server that a sandbox wants, if it may. `chosen` is the address that the sandbox connected to.
@@ -251,7 +256,7 @@ impl Dialer {
         chosen: SocketAddrV4,
         content: Content,
     ) -> Result<Dialed, Stopped> {
-        self.reach(connection, name, chosen, content).await.map_err(|unreached| unreached.stopped)
+        self.reach(connection, name, chosen, content).await.map_err(|error| error.stopped)
     }
 
     /// Like [`Self::dial`], with the cause of a failure.
@@ -261,9 +266,9 @@ impl Dialer {
         name: Option<&Name>,
         chosen: SocketAddrV4,
         content: Content,
-    ) -> Result<Dialed, Unreached> {
+    ) -> Result<Dialed, DialError> {
         let mut early = connection.replace_early(None);
-        let mut failure = Unreached::from(Stopped::Failed("the name has no IPv4 address".to_owned()));
+        let mut failure = DialError::from(Stopped::Failed("the name has no IPv4 address".to_owned()));
         for route in self.routes(&connection.sandbox, name, chosen, content).await? {
             connection.follow(route.clone())?;
             if let Some(stream) = early.take().filter(|_| route.to.address == Some(*chosen.ip())) {
@@ -271,7 +276,7 @@ impl Dialer {
             }
             match attempt(self.connect(&route, content)).await {
                 Ok(dialed) => return Ok(dialed),
-                Err(unreached) => failure = unreached,
+                Err(error) => failure = error,
             }
         }
         Err(failure)
@@ -297,16 +302,16 @@ impl Dialer {
             route.check(policy).and_then(|()| route.to.address.map_or(Ok(()), |to| self.check(to)))
         };
         // An upstream proxy has rules for names, and the chosen address may be a placeholder.
-        let is_far = self.is_behind_upstream(*chosen.ip());
-        let is_for_upstream = |name| is_far && self.check_lookup(policy, name).is_ok();
+        let is_behind_upstream = self.is_behind_upstream(*chosen.ip());
+        let is_for_upstream = |name| is_behind_upstream && self.check_lookup(policy, name).is_ok();
         let resolved = route(Some(*chosen.ip()), true);
         // After its handshake a client no longer falls back, so the proxy replaces a forbidden address.
-        let is_final = !is_far && (content == Content::Opaque || check(&resolved).is_ok());
+        let is_final = !is_behind_upstream && (content == Content::Opaque || check(&resolved).is_ok());
         let needs_name =
             |name| content == Content::Https || direct.check(policy).is_err() || is_for_upstream(name);
-        let mut routes = match name.filter(|name| needs_name(name)) {
+        let candidates = match name.filter(|name| needs_name(name)) {
             None => vec![direct],
-            Some(name) if is_final && sandbox.recall(*chosen.ip(), name) => vec![resolved],
+            Some(name) if is_final && sandbox.touch_answer(*chosen.ip(), name) => vec![resolved],
             Some(name) => {
                 self.check_lookup(policy, name)?;
                 match self.look_up(name, RecordType::A).await {
@@ -317,12 +322,21 @@ impl Dialer {
             }
         };
         let mut refusal = None;
-        routes.retain(|route| check(route).map_err(|reason| refusal = Some(reason)).is_ok());
+        let mut routes = Vec::new();
+        for route in candidates {
+            match check(&route) {
+                Ok(()) => routes.push(route),
+                Err(error) => refusal = Some(error),
+            }
+        }
         if let Some(index) = routes.iter().position(|route| route.to.address == Some(*chosen.ip())) {
             return Ok(vec![routes.swap_remove(index)]);
         }
         routes.truncate(MAX_ATTEMPTS);
-        refusal.filter(|_| routes.is_empty()).map_or(Ok(routes), |reason| Err(Stopped::Refused(reason)))
+        match refusal {
+            Some(refusal) if routes.is_empty() => Err(refusal.into()),
+            _ => Ok(routes),
+        }
     }
 
     fn is_behind_upstream(&self, address: Ipv4Addr) -> bool {
@@ -330,28 +344,28 @@ impl Dialer {
     }
 
     /// Applies the agent's own rules. Its packet filter also keeps the proxy from the host's addresses.
-    fn check(&self, address: Ipv4Addr) -> Result<(), String> {
+    fn check(&self, address: Ipv4Addr) -> Result<(), Refusal> {
         if is_in(&SPECIAL_NETWORKS, address) || self.subnet.contains(&address) {
-            return Err(format!("{address} is a local or reserved address"));
+            return Err(Refusal::new(format!("{address} is a local or reserved address")));
         }
         if is_in(&PRIVATE_NETWORKS, address) && !is_in(&self.allowed_private, address) {
-            return Err(format!(
+            return Err(Refusal::new(format!(
                 "{address} is a private address, which the agent's --network-allow does not list"
-            ));
+            )));
         }
         Ok(())
     }
 
     async fn connect(&self, Route { to, is_by_name, .. }: &Route, content: Content) -> io::Result<Dialed> {
         let is_nearby = to.address.is_some_and(|address| is_in(&self.allowed_private, address));
-        let Some((proxy, host)) = self.upstream.as_ref().filter(|_| !is_nearby) else {
+        let Some((proxy, host_runtime)) = self.upstream.as_ref().filter(|_| !is_nearby) else {
             let stream =
                 tuned(TcpStream::connect((to.address.ok_or(io::ErrorKind::NotFound)?, to.port)).await?)?;
             return Ok(Dialed { stream: Box::new(stream), proxy: None });
         };
         let address = proxy.address.clone();
         let target = to.address;
-        let connecting = host.spawn(async move {
+        let connecting = host_runtime.spawn(async move {
             // The packet filter cannot see where the upstream proxy connects.
             if target.is_some_and(is_own) {
                 return Ok(Err(io::Error::other("it must not lead to the agent's host")));
@@ -390,11 +404,11 @@ impl Dialer {
     }
 }
 
-async fn attempt<T>(connecting: impl Future<Output = io::Result<T>>) -> Result<T, Unreached> {
+async fn attempt<T>(connecting: impl Future<Output = io::Result<T>>) -> Result<T, DialError> {
     let silence =
         || io::Error::new(io::ErrorKind::TimedOut, format!("no response within {CONNECT_TIMEOUT:?}"));
     let connected = timeout(CONNECT_TIMEOUT, connecting).await.unwrap_or_else(|_| Err(silence()));
-    connected.map_err(|error| Unreached {
+    connected.map_err(|error| DialError {
         stopped: Stopped::Failed(format!("cannot connect: {error}")),
         cause: error.kind(),
     })
@@ -452,7 +466,7 @@ mod tests {
             sandbox.remember_until(address, &name, Instant::now() + Duration::from_secs(seconds));
             let routes =
                 dialer.routes(&sandbox, Some(&name), SocketAddrV4::new(address, 80), Content::Http).await;
-            assert_eq!([routes.is_ok(), dialer.still_has(&sandbox, &name, address).await], [is_open; 2]);
+            assert_eq!([routes.is_ok(), dialer.confirm_answer(&sandbox, &name, address).await], [is_open; 2]);
         }
     }
 }

@@ -32,24 +32,24 @@ pub(crate) async fn respond(
     is_udp: bool,
 ) -> Option<Vec<u8>> {
     let request = Message::from_vec(bytes).ok()?;
-    let asked = request.metadata;
-    if asked.message_type != MessageType::Query {
+    let header = request.metadata;
+    if header.message_type != MessageType::Query {
         return None;
     }
-    let mut response = Message::response(asked.id, asked.op_code);
-    response.metadata = Metadata::response_from_request(&asked);
+    let mut response = Message::response(header.id, header.op_code);
+    response.metadata = Metadata::response_from_request(&header);
     response.metadata.recursion_available = true;
     if request.edns.is_some() {
         response.edns.insert(Edns::new()).set_max_payload(MAX_QUERY_BYTES as u16);
     }
-    let answered = match request.queries.as_slice() {
-        [query] if asked.op_code == OpCode::Query && query.query_class == DNSClass::IN => {
+    let result = match request.queries.as_slice() {
+        [query] if header.op_code == OpCode::Query && query.query_class == DNSClass::IN => {
             response.queries.push(query.clone());
-            answer(dialer, sandbox, query, &mut response).await
+            add_records(dialer, sandbox, query, &mut response).await
         }
         _ => Err(ResponseCode::NotImp),
     };
-    response.metadata.response_code = answered.err().unwrap_or(ResponseCode::NoError);
+    response.metadata.response_code = result.err().unwrap_or(ResponseCode::NoError);
     // An alias must not outlive its address, or a client would ask for its target, which no rule may allow.
     let ttl =
         response.answers.iter().chain(&response.authorities).fold(MAX_TTL, |ttl, record| ttl.min(record.ttl));
@@ -70,7 +70,7 @@ pub(crate) async fn respond(
 }
 
 /// Adds the records to `response`.
-async fn answer(
+async fn add_records(
     dialer: &Dialer,
     sandbox: &Sandbox,
     query: &Query,
@@ -115,7 +115,9 @@ async fn answer(
         if record.name == query.name {
             record.name.clone_from(&query.name);
         }
-        if let (RData::A(address), RecordType::A) = (&record.data, kind) {
+        if kind == RecordType::A
+            && let RData::A(address) = &record.data
+        {
             sandbox.remember(address.0, &name);
         }
     }

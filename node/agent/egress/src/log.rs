@@ -2,10 +2,12 @@
 
 use std::collections::VecDeque;
 use std::sync::Arc;
-use std::time::{SystemTime, UNIX_EPOCH};
 
 use parking_lot::Mutex;
 use sandkeeper_proto::v1::{self, EgressOutcome};
+use sandkeeper_system::unix_time;
+
+use crate::policy::Refusal;
 
 const MAX_ENTRIES: usize = 512;
 /// The most different refusals that wait for the audit log.
@@ -21,11 +23,22 @@ pub(crate) enum Stopped {
 }
 
 impl Stopped {
-    pub(crate) fn parts(&self) -> (EgressOutcome, &str) {
+    pub(crate) fn outcome(&self) -> EgressOutcome {
         match self {
-            Self::Refused(reason) => (EgressOutcome::Refused, reason),
-            Self::Failed(reason) => (EgressOutcome::Failed, reason),
+            Self::Refused(_) => EgressOutcome::Refused,
+            Self::Failed(_) => EgressOutcome::Failed,
         }
+    }
+
+    pub(crate) fn reason(&self) -> &str {
+        let (Self::Refused(reason) | Self::Failed(reason)) = self;
+        reason
+    }
+}
+
+impl From<Refusal> for Stopped {
+    fn from(refusal: Refusal) -> Self {
+        Self::Refused(refusal.reason)
     }
 }
 
@@ -85,9 +98,10 @@ impl Log {
         if entry.outcome() == EgressOutcome::Refused {
             log.count_refusal(&entry);
         }
-        let repeated = log.kept.iter().rposition(|kept| is_repeat(kept, &entry));
-        entry.count = repeated.and_then(|index| log.kept.remove(index)).map_or(1, |kept| kept.count + 1);
-        entry.time = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |time| time.as_nanos() as i64);
+        let position = log.kept.iter().rposition(|kept| is_repeat(kept, &entry));
+        let earlier = position.and_then(|index| log.kept.remove(index));
+        entry.count = earlier.map_or(1, |earlier| earlier.count + 1);
+        entry.time = unix_time::now_nanos();
         if log.kept.len() == MAX_ENTRIES {
             log.kept.pop_front();
             log.dropped += 1;
@@ -98,6 +112,7 @@ impl Log {
 
 impl Entries {
     fn count_refusal(&mut self, entry: &v1::EgressLogEntry) {
+        // The entry after the last regular one counts all refusals that do not fit.
         let index = self.refusals.iter().position(|kept| is_repeat(kept, entry)).unwrap_or(MAX_REFUSALS);
         if let Some(kept) = self.refusals.get_mut(index) {
             kept.count += 1;

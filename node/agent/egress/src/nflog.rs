@@ -55,7 +55,12 @@ pub(crate) fn subscribe() -> io::Result<Option<OwnedFd>> {
     socket.send(&request.concat())?;
     // The acknowledgement is already queued, perhaps behind packets.
     let mut message = [0; MESSAGE_BYTES];
-    while socket.read(&mut message)? < HEADER_BYTES || number(&message, 4) != Some(NLMSG_ERROR) {}
+    loop {
+        let length = socket.read(&mut message)?;
+        if length >= HEADER_BYTES && number(&message, 4) == Some(NLMSG_ERROR) {
+            break;
+        }
+    }
     let code = -i32::from_ne_bytes([message[16], message[17], message[18], message[19]]);
     match io::Error::from_raw_os_error(code) {
         _ if code == 0 => Ok(Some(socket.into())),

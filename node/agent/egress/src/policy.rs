@@ -23,6 +23,7 @@ pub struct Policy {
     hosts: Vec<Host>,
 }
 
+/// The rules of one owner: the namespace, or the sandbox.
 #[derive(Debug)]
 struct Layer {
     /// Whose rules these are, for messages.
@@ -50,6 +51,19 @@ pub(crate) struct Host {
     pub headers: Result<HeaderMap, String>,
     /// The certificate that the sandbox is shown.
     pub tls: Option<Arc<ServerConfig>>,
+}
+
+/// A rule forbids a connection or a lookup.
+#[derive(Debug)]
+pub(crate) struct Refusal {
+    /// For users.
+    pub reason: String,
+}
+
+impl Refusal {
+    pub(crate) fn new(reason: impl Into<String>) -> Self {
+        Self { reason: reason.into() }
+    }
 }
 
 /// What a connection is for. The address is unknown if an upstream proxy resolves the name.
@@ -104,52 +118,48 @@ impl Policy {
         })
     }
 
-    /// `Err`: why a connection is refused.
-    pub(crate) fn check(&self, to: &Destination) -> Result<(), String> {
+    /// Checks a connection against every layer.
+    pub(crate) fn check(&self, to: &Destination) -> Result<(), Refusal> {
         self.layers.iter().try_for_each(|layer| layer.check(to))?;
         to.name.as_ref().filter(|_| to.address.is_none()).map_or(Ok(()), |name| self.check_unresolved(name))
     }
 
     /// Only the upstream proxy knows this name's address, which may be a forbidden one. An allow rule accepts that risk.
-    fn check_unresolved(&self, name: &Name) -> Result<(), String> {
+    fn check_unresolved(&self, name: &Name) -> Result<(), Refusal> {
         if self.layers.iter().any(|layer| layer.allow.is_some()) {
             return Ok(());
         }
         let domain = name.as_str().rsplit_once('.').map(|(_, domain)| domain);
         if domain.is_none_or(|domain| PRIVATE_DOMAINS.contains(&domain)) {
-            return Err("the name belongs to a private network, and no rule allows it".to_owned());
+            return Err(Refusal::new("the name belongs to a private network, and no rule allows it"));
         }
         for layer in &self.layers {
             if let Some(rule) = layer.deny.iter().find(|rule| matches!(rule, Rule::Network(IpNet::V4(_)))) {
-                return Err(format!(
-                    "only the upstream proxy knows its address, which may be {}",
-                    layer.denial(rule)
-                ));
+                let denial = layer.denial(rule);
+                return Err(Refusal::new(format!(
+                    "only the upstream proxy knows its address, which may be {denial}"
+                )));
             }
         }
         Ok(())
     }
 
     /// Like [`Self::check`], for a connection to an address that the sandbox chose. Its name can only count against it.
-    pub(crate) fn check_address(&self, to: &Destination) -> Result<(), String> {
+    pub(crate) fn check_address(&self, to: &Destination) -> Result<(), Refusal> {
         self.check(to).and_then(|()| self.check(&Destination { name: None, ..to.clone() }))
     }
 
-    /// `Err`: why a name is not even looked up. A query carries data, so it needs a rule for the name or its server.
-    pub(crate) fn check_lookup(&self, name: &Name, server: Option<Ipv4Addr>) -> Result<(), String> {
+    /// Checks that a name may be looked up. A query carries data, so it needs a rule for the name or its server.
+    pub(crate) fn check_lookup(&self, name: &Name, server: Option<Ipv4Addr>) -> Result<(), Refusal> {
         let server = Destination { name: None, address: server, port: 53 };
         for layer in &self.layers {
             let is_denied =
                 |rule: &&Rule| matches!(rule, Rule::Name(rule) if rule.port.is_none() && rule.matches(name));
             if let Some(rule) = layer.deny.iter().find(is_denied) {
-                return Err(layer.denial(rule));
+                return Err(Refusal::new(layer.denial(rule)));
             }
-            if !layer
-                .allow
-                .iter()
-                .flatten()
-                .any(|rule| matches!(rule, Rule::Name(rule) if rule.matches(name)))
-            {
+            let is_for_name = |rule: &Rule| matches!(rule, Rule::Name(rule) if rule.matches(name));
+            if !layer.allow.iter().flatten().any(is_for_name) {
                 layer.check(&server)?;
             }
         }
@@ -189,7 +199,7 @@ impl Layer {
         Ok(Self { owner, allow, deny: parse(&rules.deny)? })
     }
 
-    fn check(&self, to: &Destination) -> Result<(), String> {
+    fn check(&self, to: &Destination) -> Result<(), Refusal> {
         let matches = |rule: &Rule, is_deny: bool| match rule {
             Rule::Network(network) => {
                 to.address.is_some_and(|address| network.contains(&IpAddr::V4(address)))
@@ -200,10 +210,10 @@ impl Layer {
             }
         };
         if let Some(rule) = self.deny.iter().find(|rule| matches(rule, true)) {
-            return Err(self.denial(rule));
+            return Err(Refusal::new(self.denial(rule)));
         }
         if self.allow.as_ref().is_some_and(|allow| !allow.iter().any(|rule| matches(rule, false))) {
-            return Err(format!("not allowed by {}", self.owner));
+            return Err(Refusal::new(format!("not allowed by {}", self.owner)));
         }
         Ok(())
     }

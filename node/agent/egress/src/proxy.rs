@@ -22,6 +22,7 @@ use crate::dial::{Dialer, tuned};
 use crate::handshake::{HandshakeId, Syn, can_hold_handshakes};
 use crate::log::{Log, Stopped};
 use crate::policy::Policy;
+use crate::sandbox::Answer;
 use crate::sandbox::{Counter, MAX_QUERIES, Sandbox, Slot};
 use crate::upstream::UpstreamProxy;
 use crate::{connection, dns, nflog};
@@ -63,6 +64,7 @@ pub struct Proxy {
     /// Its own threads, so that traffic does not delay the agent's other work.
     runtime: Option<Runtime>,
     shared: Arc<Shared>,
+    /// For DNS over UDP, for all other TCP, and for DNS over TCP.
     listeners: [OwnedFd; 3],
     /// Receives the SYNs that the packet filter holds back, if this host supports that.
     syns: Option<OwnedFd>,
@@ -88,6 +90,7 @@ impl Proxy {
 
     /// Like [`Self::start`], but it waits for [`Self::open`], and may take the listeners of a [retired](Self::retire) proxy.
     pub fn prepare(config: Config, mut listeners: Vec<OwnedFd>) -> io::Result<Self> {
+        // A retired proxy passes on its three listeners, and then its socket for SYNs if it has one.
         let syns = match listeners.split_off(listeners.len().min(3)).pop() {
             None if can_hold_handshakes() => nflog::subscribe()?,
             inherited => inherited,
@@ -116,8 +119,9 @@ impl Proxy {
     pub fn open(&self) -> io::Result<()> {
         let _entered = self.runtime.as_ref().map(Runtime::enter);
         let [udp, tcp, dns] = &self.listeners;
-        let answer = Arc::clone(&self.shared).answer(Arc::new(UdpSocket::from_std(udp.try_clone()?.into())?));
-        tokio::spawn(self.retired.clone().run_until_cancelled_owned(answer));
+        let queries =
+            Arc::clone(&self.shared).serve_queries(Arc::new(UdpSocket::from_std(udp.try_clone()?.into())?));
+        tokio::spawn(self.retired.clone().run_until_cancelled_owned(queries));
         for (listener, is_dns) in [(tcp, false), (dns, true)] {
             let accept =
                 Arc::clone(&self.shared).accept(TcpListener::from_std(listener.try_clone()?.into())?, is_dns);
@@ -125,8 +129,9 @@ impl Proxy {
         }
         if let Some(syns) = &self.syns {
             // Receiving works alike for all datagram sockets.
-            let hold = Arc::clone(&self.shared).hold(UdpSocket::from_std(syns.try_clone()?.into())?);
-            tokio::spawn(self.retired.clone().run_until_cancelled_owned(hold));
+            let receive_syns =
+                Arc::clone(&self.shared).receive_syns(UdpSocket::from_std(syns.try_clone()?.into())?);
+            tokio::spawn(self.retired.clone().run_until_cancelled_owned(receive_syns));
         }
         Ok(())
     }
@@ -136,12 +141,12 @@ impl Proxy {
         self.retired.cancel();
         // The successor needs the answers to the queries in progress.
         let sandboxes: Vec<_> = self.shared.sandboxes.lock().values().cloned().collect();
-        let answered = async {
+        let finished = async {
             for sandbox in sandboxes {
                 drop(sandbox.queries.acquire_many(MAX_QUERIES as u32).await);
             }
         };
-        let _ = tokio::time::timeout(QUERIES_TIMEOUT, answered).await;
+        let _ = tokio::time::timeout(QUERIES_TIMEOUT, finished).await;
         self.listeners.iter().chain(&self.syns).map(OwnedFd::try_clone).collect()
     }
 
@@ -152,7 +157,9 @@ impl Proxy {
 
     /// The addresses that the sandbox at `address` was given for names, and when each expires.
     pub fn answers(&self, address: Ipv4Addr) -> Vec<(Ipv4Addr, Name, Instant)> {
-        self.shared.sandbox(address.into()).map(|sandbox| sandbox.answers()).unwrap_or_default()
+        let answers =
+            self.shared.sandbox(address.into()).map(|sandbox| sandbox.answers()).unwrap_or_default();
+        answers.into_iter().map(|Answer { address, name, expiry }| (address, name, expiry)).collect()
     }
 
     /// Adds one of the [answers](Self::answers) of a retired proxy.
@@ -208,18 +215,21 @@ impl Shared {
     async fn accept(self: Arc<Self>, listener: TcpListener, is_dns: bool) {
         loop {
             match listener.accept().await {
-                Ok((stream, from)) => drop(self.serve(stream, from, is_dns)),
+                Ok((stream, from)) => self.serve_stream(stream, from, is_dns),
                 Err(error) => pause(&error).await,
             }
         }
     }
 
-    /// `None`: the connection is closed, or its held handshake has taken it.
-    fn serve(&self, stream: TcpStream, from: SocketAddr, is_dns: bool) -> Option<()> {
-        let sandbox = self.sandbox(from.ip())?;
-        let chosen = SockRef::from(&stream).original_dst_v4().ok()?.as_socket_ipv4()?;
-        let stream = sandbox.hand_over(tuned(stream).ok()?, from.port(), chosen)?;
-        let slot = self.admit(&sandbox, chosen, None)?;
+    /// Gives an accepted stream to its held handshake, or else serves it as a new connection. One that cannot be
+    /// served is closed.
+    fn serve_stream(&self, stream: TcpStream, from: SocketAddr, is_dns: bool) {
+        let Some(sandbox) = self.sandbox(from.ip()) else { return };
+        let original = SockRef::from(&stream).original_dst_v4();
+        let Some(chosen) = original.ok().and_then(|address| address.as_socket_ipv4()) else { return };
+        let Ok(stream) = tuned(stream) else { return };
+        let Some(stream) = sandbox.hand_over(stream, from.port(), chosen) else { return };
+        let Some(slot) = self.admit(&sandbox, chosen, None) else { return };
         if is_dns {
             let connection = slot.connection.clone();
             let dialer = Arc::clone(&self.dialer);
@@ -227,14 +237,13 @@ impl Shared {
         } else {
             self.spawn(slot, Arrival::Accepted(stream), chosen);
         }
-        Some(())
     }
 
-    async fn hold(self: Arc<Self>, syns: UdpSocket) {
+    async fn receive_syns(self: Arc<Self>, syns: UdpSocket) {
         let mut buffer = [0; nflog::MESSAGE_BYTES];
         loop {
             match syns.recv(&mut buffer).await {
-                Ok(length) => drop(self.begin(&buffer[..length])),
+                Ok(length) => self.serve_syn(&buffer[..length]),
                 // The queue has overflowed.
                 Err(error) if error.raw_os_error() == Some(rustix::io::Errno::NOBUFS.raw_os_error()) => {}
                 Err(error) => pause(&error).await,
@@ -243,15 +252,21 @@ impl Shared {
     }
 
     /// Serves the connection of a logged SYN, unless that is a repeat.
-    fn begin(&self, message: &[u8]) -> Option<()> {
-        let syn = Syn::parse(nflog::packet(message)?, self.address)?;
+    fn serve_syn(&self, message: &[u8]) {
+        let Some(syn) = nflog::packet(message).and_then(|packet| Syn::parse(packet, self.address)) else {
+            return;
+        };
         let id = syn.id;
-        let sandbox = self.sandbox((*id.from.ip()).into()).filter(|sandbox| !sandbox.has_handshake(id))?;
-        match self.admit(&sandbox, id.to, Some(id)) {
-            Some(slot) => self.spawn(slot, Arrival::Held(syn), id.to),
-            None => syn.reject(io::ErrorKind::ConnectionRefused).ok()?,
+        let Some(sandbox) = self.sandbox((*id.from.ip()).into()) else { return };
+        if sandbox.has_handshake(id) {
+            return;
         }
-        Some(())
+        if let Some(slot) = self.admit(&sandbox, id.to, Some(id)) {
+            self.spawn(slot, Arrival::Held(syn), id.to);
+        } else {
+            // If the reset is not sent, the sandbox repeats its SYN.
+            let _ = syn.reject(io::ErrorKind::ConnectionRefused);
+        }
     }
 
     /// `None`: a limit is reached, which this logs.
@@ -274,7 +289,7 @@ impl Shared {
         connection.spawn(Box::pin(connection::serve(Arc::clone(&self.dialer), slot, arrival, chosen)));
     }
 
-    async fn answer(self: Arc<Self>, socket: Arc<UdpSocket>) {
+    async fn serve_queries(self: Arc<Self>, socket: Arc<UdpSocket>) {
         let mut buffer = [0; dns::MAX_QUERY_BYTES];
         loop {
             let (length, from) = match socket.recv_from(&mut buffer).await {
@@ -285,7 +300,7 @@ impl Shared {
                 }
             };
             let Some(sandbox) = self.sandbox(from.ip()) else { continue };
-            let Ok(turn) = Arc::clone(&sandbox.queries).try_acquire_owned() else {
+            let Ok(permit) = Arc::clone(&sandbox.queries).try_acquire_owned() else {
                 let stopped =
                     Stopped::Refused(format!("the sandbox has too many queries (limit {MAX_QUERIES})"));
                 sandbox.record(EgressProtocol::Dns, String::new(), 0, Err(&stopped));
@@ -300,7 +315,7 @@ impl Shared {
                     // The sandbox repeats a query whose response is lost.
                     let _ = socket.send_to(&response, from).await;
                 }
-                drop(turn);
+                drop(permit);
             });
         }
     }

@@ -16,6 +16,7 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 
 use crate::handshake::HandshakeId;
 use crate::log::{Log, Stopped};
+use crate::policy::Refusal;
 use crate::policy::{Destination, Policy};
 use crate::stream::Stream;
 use sandkeeper_egress_rules::Name;
@@ -45,14 +46,28 @@ pub(crate) struct Sandbox {
 #[derive(Debug, Default)]
 struct State {
     policy: Arc<Policy>,
-    open: HashMap<u64, Open>,
+    open: HashMap<u64, OpenConnection>,
     next_id: u64,
-    /// The addresses that the sandbox was given for names, and when each expires. The most recent is last.
-    answers: VecDeque<(Ipv4Addr, Name, Instant)>,
+    /// The most recent is last.
+    answers: VecDeque<Answer>,
+}
+
+/// An address that the sandbox was given for a name.
+#[derive(Clone, Debug)]
+pub(crate) struct Answer {
+    pub address: Ipv4Addr,
+    pub name: Name,
+    pub expiry: Instant,
+}
+
+impl Answer {
+    fn is_for(&self, address: Ipv4Addr, name: &Name) -> bool {
+        self.address == address && self.name == *name
+    }
 }
 
 #[derive(Debug)]
-struct Open {
+struct OpenConnection {
     /// `None`: it has not reached a server yet.
     route: Option<Route>,
     handshake: Option<HandshakeId>,
@@ -60,7 +75,9 @@ struct Open {
     waiter: Option<oneshot::Sender<Stream>>,
     /// The connection to the chosen address that was opened during the handshake, until it is used.
     early: Option<BufReader<Stream>>,
+    /// Ends the connection.
     cancel: CancellationToken,
+    /// Cancelled once its [`Slot`] is dropped.
     closed: CancellationToken,
 }
 
@@ -75,10 +92,10 @@ pub(crate) struct Route {
 }
 
 impl Route {
-    pub(crate) fn check(&self, policy: &Policy) -> Result<(), String> {
+    pub(crate) fn check(&self, policy: &Policy) -> Result<(), Refusal> {
         let name = self.to.name.as_ref();
         if self.passes_tls && name.is_some_and(|name| policy.host(name, self.to.port).is_some()) {
-            return Err("a header rule has been added for this server; connect again".to_owned());
+            return Err(Refusal::new("a header rule has been added for this server; connect again"));
         }
         if self.is_by_name { policy.check(&self.to) } else { policy.check_address(&self.to) }
     }
@@ -108,7 +125,7 @@ impl Sandbox {
             let mut state = self.state.lock();
             for open in state.open.values() {
                 if let Some(route) = &open.route
-                    && let Err(reason) = route.check(&policy)
+                    && let Err(Refusal { reason }) = route.check(&policy)
                 {
                     open.cancel.cancel();
                     closing.push((open.closed.clone(), route.to.clone(), reason));
@@ -131,7 +148,10 @@ impl Sandbox {
         port: u16,
         result: Result<&str, &Stopped>,
     ) {
-        let (outcome, reason) = result.map_or_else(Stopped::parts, |note| (EgressOutcome::Allowed, note));
+        let (outcome, reason) = match result {
+            Ok(note) => (EgressOutcome::Allowed, note),
+            Err(stopped) => (stopped.outcome(), stopped.reason()),
+        };
         (self.count)(protocol, outcome);
         self.log.add(v1::EgressLogEntry {
             outcome: outcome.into(),
@@ -143,7 +163,7 @@ impl Sandbox {
         });
     }
 
-    pub(crate) fn answers(&self) -> Vec<(Ipv4Addr, Name, Instant)> {
+    pub(crate) fn answers(&self) -> Vec<Answer> {
         self.state.lock().answers.iter().cloned().collect()
     }
 
@@ -153,20 +173,21 @@ impl Sandbox {
 
     pub(crate) fn remember_until(&self, address: Ipv4Addr, name: &Name, expiry: Instant) {
         let answers = &mut self.state.lock().answers;
-        answers.retain(|known| (known.0, &known.1) != (address, name));
+        answers.retain(|known| !known.is_for(address, name));
         if answers.len() == MAX_ANSWERS {
             answers.pop_front();
         }
-        answers.push_back((address, name.clone(), expiry));
+        answers.push_back(Answer { address, name: name.clone(), expiry });
     }
 
-    /// Whether the proxy has recently resolved `name` to `address` for this sandbox. An answer in use is forgotten last.
-    pub(crate) fn recall(&self, address: Ipv4Addr, name: &Name) -> bool {
+    /// Marks an answer as used, so that it is forgotten last. Returns whether the sandbox got it, and it has not
+    /// expired.
+    pub(crate) fn touch_answer(&self, address: Ipv4Addr, name: &Name) -> bool {
         let answers = &mut self.state.lock().answers;
-        let index = answers.iter().rposition(|known| (known.0, &known.1) == (address, name));
-        let found = index.and_then(|index| answers.remove(index));
-        let is_valid = found.as_ref().is_some_and(|known| Instant::now() < known.2);
-        answers.extend(found);
+        let index = answers.iter().rposition(|known| known.is_for(address, name));
+        let Some(answer) = index.and_then(|index| answers.remove(index)) else { return false };
+        let is_valid = Instant::now() < answer.expiry;
+        answers.push_back(answer);
         is_valid
     }
 
@@ -174,7 +195,7 @@ impl Sandbox {
     /// and then the most recent.
     pub(crate) fn name_of(&self, address: Ipv4Addr, port: u16) -> Option<Name> {
         let State { answers, policy, .. } = &*self.state.lock();
-        let names = answers.iter().filter(|known| known.0 == address).map(|known| &known.1);
+        let names = answers.iter().filter(|known| known.address == address).map(|known| &known.name);
         let to = |name: &Name| Destination { name: Some(name.clone()), address: Some(address), port };
         names.max_by_key(|name| (policy.check(&to(name)).is_ok(), policy.host(name, port).is_some())).cloned()
     }
@@ -216,7 +237,7 @@ impl Sandbox {
         state.next_id += 1;
         state.open.insert(
             id,
-            Open {
+            OpenConnection {
                 route: None,
                 handshake,
                 waiter: None,
@@ -242,7 +263,7 @@ impl Connection {
     /// Checks a route against the current policy. From then on, a policy that forbids it closes the connection.
     pub(crate) fn follow(&self, route: Route) -> Result<(), Stopped> {
         let mut state = self.sandbox.state.lock();
-        route.check(&state.policy).map_err(Stopped::Refused)?;
+        route.check(&state.policy)?;
         if let Some(open) = state.open.get_mut(&self.id) {
             open.route = Some(route);
         }

@@ -31,13 +31,19 @@ pub(crate) enum Protocol {
     Other,
 }
 
-/// Returns the protocol, and a stream that yields the bytes that were read again.
-pub(crate) async fn sniff(mut stream: impl Io + 'static) -> io::Result<(Protocol, Box<dyn Io>)> {
+pub(crate) struct Sniffed {
+    pub protocol: Protocol,
+    /// The whole stream, with the bytes that were read.
+    pub stream: Box<dyn Io>,
+}
+
+/// Reads as much of a stream as it takes to recognize its protocol.
+pub(crate) async fn sniff(mut stream: impl Io + 'static) -> io::Result<Sniffed> {
     let mut seen = Vec::with_capacity(2_048);
     let protocol =
         timeout(TIMEOUT, recognize(&mut stream, &mut seen)).await.unwrap_or(Ok(Protocol::Other))?;
     let (reader, writer) = tokio::io::split(stream);
-    Ok((protocol, Box::new(tokio::io::join(Cursor::new(seen).chain(reader), writer))))
+    Ok(Sniffed { protocol, stream: Box::new(tokio::io::join(Cursor::new(seen).chain(reader), writer)) })
 }
 
 async fn recognize(stream: &mut (impl AsyncRead + Unpin), seen: &mut Vec<u8>) -> io::Result<Protocol> {
@@ -58,6 +64,7 @@ async fn recognize(stream: &mut (impl AsyncRead + Unpin), seen: &mut Vec<u8>) ->
                 None => continue,
             }
         }
+        // The acceptor keeps what earlier rounds gave it, and may take only a part in one call.
         let mut unread = &seen[known..];
         while !unread.is_empty() {
             acceptor.read_tls(&mut unread)?;
@@ -71,6 +78,7 @@ async fn recognize(stream: &mut (impl AsyncRead + Unpin), seen: &mut Vec<u8>) ->
                         protocols,
                     });
                 }
+                // A hello that rustls rejects counts as TLS without a name.
                 Err(_) => return Ok(Protocol::Tls { name: None, protocols: Vec::new() }),
             }
         }
@@ -121,7 +129,7 @@ mod tests {
             let (mut client, server) = tokio::io::duplex(1);
             let sent = bytes.clone();
             tokio::spawn(async move { client.write_all(&sent).await });
-            let (protocol, mut stream) = sniff(server).await.unwrap();
+            let Sniffed { protocol, mut stream } = sniff(server).await.unwrap();
             let mut replayed = Vec::new();
             stream.read_to_end(&mut replayed).await.unwrap();
             assert_eq!((protocol, replayed), (expected, bytes));

@@ -4,9 +4,9 @@ use tokio::io::AsyncBufReadExt;
 
 use super::fields::{Fields, MAX_HEAD_BYTES, TOO_LARGE, is_token, number, trim};
 use super::head::{Framing, encode_fields, parse_trailers};
-use super::pipe::{Broken, Pipe};
+use super::pipe::{Pipe, PipeError};
 
-const BAD_CHUNK: Broken = Broken::Invalid("the chunked encoding is not valid");
+const BAD_CHUNK: PipeError = PipeError::Invalid("the chunked encoding is not valid");
 /// Servers cut longer sizes and extensions of chunks at different places.
 const MAX_SIZE_DIGITS: usize = 16;
 const MAX_EXTENSION_BYTES: usize = 100;
@@ -16,7 +16,7 @@ pub(super) async fn copy_request(
     pipe: &mut Pipe<'_>,
     framing: Framing,
     edit_trailers: impl FnOnce(&mut Fields),
-) -> Result<(), Broken> {
+) -> Result<(), PipeError> {
     if let Framing::Length(length) = framing {
         return pipe.copy(length).await;
     }
@@ -37,13 +37,13 @@ pub(super) async fn copy_request(
         pipe.write(b"\r\n").await?;
     }
     let text = read_trailers(pipe, false).await?;
-    let mut trailers = parse_trailers(&text).map_err(Broken::Invalid)?;
+    let mut trailers = parse_trailers(&text).map_err(PipeError::Invalid)?;
     edit_trailers(&mut trailers);
     pipe.write(&encode_fields(&trailers)).await
 }
 
 /// Copies a chunked response unchanged.
-pub(super) async fn copy_chunks(pipe: &mut Pipe<'_>) -> Result<(), Broken> {
+pub(super) async fn copy_chunks(pipe: &mut Pipe<'_>) -> Result<(), PipeError> {
     loop {
         let line = read_line(pipe, true).await?;
         match number(split_chunk_line(line.trim_ascii()).0, 16).ok_or(BAD_CHUNK)? {
@@ -62,7 +62,7 @@ fn split_chunk_line(line: &[u8]) -> (&[u8], &[u8]) {
     (trim(size), extension)
 }
 
-async fn read_trailers(pipe: &mut Pipe<'_>, copies: bool) -> Result<Vec<u8>, Broken> {
+async fn read_trailers(pipe: &mut Pipe<'_>, copies: bool) -> Result<Vec<u8>, PipeError> {
     let mut text = Vec::new();
     while text.len() <= MAX_HEAD_BYTES {
         match read_line(pipe, copies).await?.as_slice() {
@@ -70,11 +70,11 @@ async fn read_trailers(pipe: &mut Pipe<'_>, copies: bool) -> Result<Vec<u8>, Bro
             line => text.extend(line),
         }
     }
-    Err(Broken::Invalid(TOO_LARGE))
+    Err(PipeError::Invalid(TOO_LARGE))
 }
 
 /// Reads a line with its end. If `copies`, the receiver gets it too.
-async fn read_line(pipe: &mut Pipe<'_>, copies: bool) -> Result<Vec<u8>, Broken> {
+async fn read_line(pipe: &mut Pipe<'_>, copies: bool) -> Result<Vec<u8>, PipeError> {
     let mut line = Vec::new();
     while !line.ends_with(b"\n") {
         pipe.fill().await?;
@@ -103,7 +103,7 @@ mod tests {
         let (near, mut far) = tokio::io::duplex(1 << 20);
         let mut sender = Peer::new(Box::new(Cursor::new(input.to_vec())));
         let mut receiver = Peer::new(Box::new(near));
-        let (mut pipe, _) = sender.pipes(&mut receiver);
+        let mut pipe = sender.pipes(&mut receiver).up;
         if is_request {
             copy_request(&mut pipe, Framing::Chunked, |_| ()).await.ok()?;
         } else {

@@ -7,7 +7,7 @@ use hyper::StatusCode;
 use sandkeeper_proto::v1::EgressProtocol;
 
 use super::fields::{CRITICAL, Fields, TOO_LARGE, is};
-use super::pipe::{Broken, Peer};
+use super::pipe::{Peer, PipeError};
 use crate::dial::{Content, Dialed, Dialer};
 use crate::log::Stopped;
 use crate::policy::Destination;
@@ -154,9 +154,9 @@ impl Forwarder {
     }
 
     /// Logs why a response has stopped early, unless the sandbox has stopped reading it.
-    pub(super) fn fail_response(&self, name: Option<&Name>, broken: &Broken) {
-        if !matches!(broken, Broken::Write(_)) {
-            let cause = self.endings.server_error().map_or_else(|| broken.to_string(), ToString::to_string);
+    pub(super) fn fail_response(&self, name: Option<&Name>, error: &PipeError) {
+        if !matches!(error, PipeError::Write(_)) {
+            let cause = self.endings.server_error().map_or_else(|| error.to_string(), ToString::to_string);
             self.fail(name, &format!("the server sent no complete response: {cause:.200}"));
         }
     }
@@ -165,7 +165,7 @@ impl Forwarder {
         self.record(name, Err(stopped));
         Rejection {
             status,
-            text: format!("Sandkeeper's egress proxy: {}: {}\n", self.host(name), stopped.parts().1),
+            text: format!("Sandkeeper's egress proxy: {}: {}\n", self.host(name), stopped.reason()),
         }
     }
 

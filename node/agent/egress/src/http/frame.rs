@@ -4,7 +4,7 @@ use std::io;
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-use super::pipe::{Broken, Reader, Writer};
+use super::pipe::{PipeError, Reader, Writer};
 
 pub(super) const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 /// The protocol's default. The proxy lets no peer raise it.
@@ -60,12 +60,12 @@ pub(super) struct Frame {
 
 impl Frame {
     /// A frame without flags whose payload is 32-bit numbers.
-    pub(super) fn of_words(kind: u8, stream: u32, words: &[u32]) -> Self {
+    pub(super) fn from_words(kind: u8, stream: u32, words: &[u32]) -> Self {
         Self { kind, flags: 0, stream, payload: words.iter().flat_map(|word| word.to_be_bytes()).collect() }
     }
 
     /// A HEADERS frame, and as many CONTINUATION frames as its payload needs.
-    pub(super) fn of_headers(stream: u32, flags: u8, payload: &[u8]) -> Vec<Self> {
+    pub(super) fn from_header_block(stream: u32, flags: u8, payload: &[u8]) -> Vec<Self> {
         let mut parts = payload.chunks(MAX_PAYLOAD_BYTES).map(<[u8]>::to_vec);
         let mut frames =
             vec![Self { kind: kind::HEADERS, flags, stream, payload: parts.next().unwrap_or_default() }];
@@ -76,13 +76,13 @@ impl Frame {
         frames
     }
 
-    pub(super) async fn read(reader: &mut Reader) -> Result<Self, Broken> {
+    pub(super) async fn read(reader: &mut Reader) -> Result<Self, PipeError> {
         let mut header = [0; HEADER_BYTES];
         read_exact(reader, &mut header).await?;
         let [_, _, _, kind, flags, stream @ ..] = header;
         let length = payload_length(header);
         if length > MAX_PAYLOAD_BYTES {
-            return Err(Broken::Invalid(BAD_FRAME));
+            return Err(PipeError::Invalid(BAD_FRAME));
         }
         let mut payload = vec![0; length];
         read_exact(reader, &mut payload).await?;
@@ -167,17 +167,17 @@ fn payload_length([high, middle, low, ..]: [u8; HEADER_BYTES]) -> usize {
     u32::from_be_bytes([0, high, middle, low]) as usize
 }
 
-pub(super) async fn read_exact(reader: &mut Reader, to: &mut [u8]) -> Result<(), Broken> {
+pub(super) async fn read_exact(reader: &mut Reader, to: &mut [u8]) -> Result<(), PipeError> {
     match reader.read_exact(to).await {
         Ok(_) => Ok(()),
-        Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Err(Broken::Closed),
-        Err(error) => Err(Broken::Read(error)),
+        Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Err(PipeError::Closed),
+        Err(error) => Err(PipeError::Read(error)),
     }
 }
 
-pub(super) async fn write(writer: &mut Writer, frames: &[Frame], flushes: bool) -> Result<(), Broken> {
+pub(super) async fn write(writer: &mut Writer, frames: &[Frame], flushes: bool) -> Result<(), PipeError> {
     for frame in frames {
-        writer.write_all(&frame.encode()).await.map_err(Broken::Write)?;
+        writer.write_all(&frame.encode()).await.map_err(PipeError::Write)?;
     }
-    if flushes { writer.flush().await.map_err(Broken::Write) } else { Ok(()) }
+    if flushes { writer.flush().await.map_err(PipeError::Write) } else { Ok(()) }
 }

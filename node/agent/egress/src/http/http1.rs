@@ -13,7 +13,7 @@ use super::body;
 use super::fields::{MAX_HEAD_BYTES, TOO_LARGE};
 use super::forwarder::{Forwarder, HTTP1, Rejection, Server};
 use super::head::{Framing, Request, response_framing, status};
-use super::pipe::{Broken, LINGER, Peer, Pipe, Reader, tunnel};
+use super::pipe::{DRAIN_TIMEOUT, Peer, Pipe, PipeError, Pipes, Reader, tunnel};
 use crate::log::Stopped;
 use sandkeeper_egress_rules::Name;
 
@@ -26,7 +26,7 @@ enum Next {
     Request,
     Tunnel,
     Close,
-    /// Like `Close`, while the sandbox may still be sending.
+    /// Closes the connection, and discards what the sandbox may still be sending.
     Drain,
     /// The proxy's own response, and then `Drain`.
     Reject(Rejection),
@@ -43,7 +43,7 @@ async fn serve_requests(
     forwarder: &Forwarder,
     client: &mut Peer,
     mut server: Option<Server>,
-) -> Result<(), Broken> {
+) -> Result<(), PipeError> {
     loop {
         match (serve_request(forwarder, client, &mut server).await?, &mut server) {
             (Next::Request, _) => continue,
@@ -63,7 +63,7 @@ async fn serve_requests(
         let drain = async {
             tokio::join!(client.writer.shutdown(), tokio::io::copy_buf(&mut client.reader, &mut sink))
         };
-        let _ = timeout(LINGER, drain).await;
+        let _ = timeout(DRAIN_TIMEOUT, drain).await;
         return Ok(());
     }
 }
@@ -72,18 +72,18 @@ async fn serve_request(
     forwarder: &Forwarder,
     client: &mut Peer,
     slot: &mut Option<Server>,
-) -> Result<Next, Broken> {
+) -> Result<Next, PipeError> {
     let mut request = match next_request(client, slot).await {
         Ok(request) => request,
-        Err(Broken::Closed) => return Ok(Next::Close),
-        Err(Broken::Invalid(reason)) => return Ok(Next::Reject(forwarder.malformed(reason))),
-        Err(broken) => return Err(broken),
+        Err(PipeError::Closed) => return Ok(Next::Close),
+        Err(PipeError::Invalid(reason)) => return Ok(Next::Reject(forwarder.malformed(reason))),
+        Err(error) => return Err(error),
     };
     match prepare(forwarder, &mut request, slot).await {
         Ok(Server { name, peer, proxy, .. }) => {
             let origin = proxy.as_ref().map(|_| format!("http://{}", forwarder.authority(name.as_ref())));
             let head = request.encode(&origin.unwrap_or_default());
-            let (up, down) = client.pipes(peer);
+            let Pipes { up, down } = client.pipes(peer);
             let has_login = proxy.as_ref().is_some_and(|proxy| proxy.authorization.is_some());
             Exchange::new(forwarder, name.as_ref(), request, has_login).run(head, up, down).await
         }
@@ -95,37 +95,37 @@ async fn serve_request(
 }
 
 /// Waits for the head of a request. `Closed` also stands for an idle server that has closed.
-async fn next_request(client: &mut Peer, slot: &mut Option<Server>) -> Result<Request, Broken> {
+async fn next_request(client: &mut Peer, slot: &mut Option<Server>) -> Result<Request, PipeError> {
     let mut reading = pin!(async {
         let mut head = Vec::new();
         read_head(&mut client.reader, &mut head).await?;
-        Request::parse(&head).map_err(Broken::Invalid)
+        Request::parse(&head).map_err(PipeError::Invalid)
     });
     if let Some(server) = slot {
         let mut down = Pipe { from: &mut server.peer.reader, to: &mut client.writer };
         tokio::select! {
             biased;
             // A reset would discard what the sandbox has not yet received of the last response.
-            filled = down.fill() => filled.map_err(|_| Broken::Closed)?,
+            filled = down.fill() => filled.map_err(|_| PipeError::Closed)?,
             request = &mut reading => return request,
         }
         if status(down.from.buffer()) == Some(408) {
-            let _ = timeout(LINGER, down.copy_rest()).await;
-            return Err(Broken::Closed);
+            let _ = timeout(DRAIN_TIMEOUT, down.copy_rest()).await;
+            return Err(PipeError::Closed);
         }
-        // These bytes answer no request that was checked. The next request gets another connection.
+        // These bytes respond to no request that was checked. The next request gets another connection.
         *slot = None;
     }
-    timeout(IDLE_TIMEOUT, reading).await.unwrap_or(Err(Broken::Closed))
+    timeout(IDLE_TIMEOUT, reading).await.unwrap_or(Err(PipeError::Closed))
 }
 
 /// Reads up to the empty line, or only the first line if that is not HTTP. After an error, `head` has what arrived.
-async fn read_head(reader: &mut Reader, head: &mut Vec<u8>) -> Result<(), Broken> {
+async fn read_head(reader: &mut Reader, head: &mut Vec<u8>) -> Result<(), PipeError> {
     let mut reader = reader.take(MAX_HEAD_BYTES as u64);
     let mut has_begun = false;
     loop {
         let start = head.len();
-        reader.read_until(b'\n', head).await.map_err(Broken::Read)?;
+        reader.read_until(b'\n', head).await.map_err(PipeError::Read)?;
         match &head[start..] {
             b"\r\n" | b"\n" if has_begun => return Ok(()),
             b"\r\n" | b"\n" => {}
@@ -133,7 +133,13 @@ async fn read_head(reader: &mut Reader, head: &mut Vec<u8>) -> Result<(), Broken
                 has_begun = true
             }
             [.., b'\n'] => return Ok(()),
-            _ => return Err(if reader.limit() == 0 { Broken::Invalid(TOO_LARGE) } else { Broken::Closed }),
+            _ => {
+                return Err(if reader.limit() == 0 {
+                    PipeError::Invalid(TOO_LARGE)
+                } else {
+                    PipeError::Closed
+                });
+            }
         }
     }
 }
@@ -176,7 +182,11 @@ async fn close(server: Option<Server>) {
     }
 }
 
-async fn reject(client: &mut Peer, rejection: &Rejection, request: Option<&Request>) -> Result<(), Broken> {
+async fn reject(
+    client: &mut Peer,
+    rejection: &Rejection,
+    request: Option<&Request>,
+) -> Result<(), PipeError> {
     let Rejection { status, text } = rejection;
     let length = rejection.text.len();
     let close = if request.is_some_and(Request::precedes_another) { "" } else { "Connection: close\r\n" };
@@ -184,8 +194,8 @@ async fn reject(client: &mut Peer, rejection: &Rejection, request: Option<&Reque
     let response = format!(
         "HTTP/1.1 {status}\r\nContent-Type: text/plain\r\nContent-Length: {length}\r\n{close}\r\n{body}"
     );
-    client.writer.write_all(response.as_bytes()).await.map_err(Broken::Write)?;
-    client.writer.flush().await.map_err(Broken::Write)
+    client.writer.write_all(response.as_bytes()).await.map_err(PipeError::Write)?;
+    client.writer.flush().await.map_err(PipeError::Write)
 }
 
 /// A proxy's error page may quote the request with its password, as Squid's do (CVE-2025-62168).
@@ -226,7 +236,7 @@ impl<'a> Exchange<'a> {
         }
     }
 
-    async fn run(&self, head: Vec<u8>, mut up: Pipe<'_>, mut down: Pipe<'_>) -> Result<Next, Broken> {
+    async fn run(&self, head: Vec<u8>, mut up: Pipe<'_>, mut down: Pipe<'_>) -> Result<Next, PipeError> {
         let mut download = pin!(self.download(&mut down));
         let uploaded = tokio::select! {
             biased;
@@ -236,26 +246,29 @@ impl<'a> Exchange<'a> {
         self.sent.cancel();
         let next = match uploaded {
             Ok(()) => return download.await,
-            Err(Broken::Closed) => {
+            Err(PipeError::Closed) => {
                 self.is_abandoned.store(true, Relaxed);
-                return tokio::join!(timeout(LINGER, up.close()), download).1;
+                let (_, next) = tokio::join!(timeout(DRAIN_TIMEOUT, up.close()), download);
+                return next;
             }
-            Err(broken @ Broken::Write(_)) => timeout(LINGER, download).await.map_err(|_| broken)??,
-            Err(broken @ Broken::Invalid(reason)) => {
+            Err(error @ PipeError::Write(_)) => {
+                timeout(DRAIN_TIMEOUT, download).await.map_err(|_| error)??
+            }
+            Err(error @ PipeError::Invalid(reason)) => {
                 let rejection = self.forwarder.malformed(reason);
                 if self.is_responding.load(Relaxed) {
-                    return Err(broken);
+                    return Err(error);
                 }
                 Next::Reject(rejection)
             }
-            Err(broken) => return Err(broken),
+            Err(error) => return Err(error),
         };
         // The rest of the body must not be read as a request.
         Ok(if matches!(next, Next::Reject(_)) { next } else { Next::Drain })
     }
 
     /// Sends the request, and then waits until the sandbox closes or sends more.
-    async fn upload(&self, head: Vec<u8>, up: &mut Pipe<'_>) -> Result<(), Broken> {
+    async fn upload(&self, head: Vec<u8>, up: &mut Pipe<'_>) -> Result<(), PipeError> {
         up.write(&head).await?;
         drop(head);
         body::copy_request(up, self.framing, |trailers| self.forwarder.restrict_trailers(trailers)).await?;
@@ -265,18 +278,18 @@ impl<'a> Exchange<'a> {
     }
 
     /// Copies the responses, and then waits for the end of the request.
-    async fn download(&self, down: &mut Pipe<'_>) -> Result<Next, Broken> {
-        let copied = self.copy_responses(down).await.inspect_err(|broken| {
+    async fn download(&self, down: &mut Pipe<'_>) -> Result<Next, PipeError> {
+        let copied = self.copy_responses(down).await.inspect_err(|error| {
             if !self.is_abandoned.load(Relaxed) {
-                self.forwarder.fail_response(self.name, broken);
+                self.forwarder.fail_response(self.name, error);
             }
         });
         let mut next = match copied {
             Ok(next @ Next::Reject(_)) => return Ok(next),
             Ok(next) => next,
             // The sandbox gets the same bytes, and finds the fault itself.
-            Err(Broken::Closed | Broken::Invalid(_)) => down.copy_rest().await.map(|()| Next::Close)?,
-            Err(broken) => return Err(broken),
+            Err(PipeError::Closed | PipeError::Invalid(_)) => down.copy_rest().await.map(|()| Next::Close)?,
+            Err(error) => return Err(error),
         };
         if matches!(next, Next::Request) && self.sent.run_until_cancelled(down.fill()).await.is_some() {
             down.close().await?;
@@ -287,18 +300,19 @@ impl<'a> Exchange<'a> {
     }
 
     /// Copies any interim responses, and the final one.
-    async fn copy_responses(&self, down: &mut Pipe<'_>) -> Result<Next, Broken> {
+    async fn copy_responses(&self, down: &mut Pipe<'_>) -> Result<Next, PipeError> {
         loop {
             let mut head = Vec::new();
             let read = read_head(down.from, &mut head).await;
             let status = status(&head);
             let framing = read.and_then(|()| {
+                // The connection would become a tunnel, in which requests go unchecked.
                 if status == Some(101) && !self.may_upgrade {
-                    return Err(Broken::Invalid("it switches protocols unasked"));
+                    return Err(PipeError::Invalid("it switches protocols unasked"));
                 }
-                response_framing(&head, &self.method).map_err(Broken::Invalid)
+                response_framing(&head, &self.method).map_err(PipeError::Invalid)
             });
-            if let Err(Broken::Invalid(reason)) = framing {
+            if let Err(PipeError::Invalid(reason)) = framing {
                 let stopped = Stopped::Failed(format!("the server's response is not valid: {reason}"));
                 return Ok(Next::Reject(self.forwarder.stopped(self.name, &stopped)));
             }
@@ -309,6 +323,7 @@ impl<'a> Exchange<'a> {
                 ));
                 return Ok(Next::Reject(self.forwarder.stopped(self.name, &stopped)));
             }
+            // If the head is incomplete, the sandbox gets what has arrived before `framing` reports the error.
             self.is_responding.store(true, Relaxed);
             down.write(&head).await?;
             drop(head);

@@ -7,7 +7,7 @@ use tokio::time::timeout;
 use super::fields::Fields;
 use super::forwarder::{Forwarder, Rejection};
 use super::frame::{self, BAD_FRAME, Frame, MAX_PAYLOAD_BYTES, PREFACE, code, flag, kind};
-use super::pipe::{Broken, LINGER, Peer, Reader, Writer, both};
+use super::pipe::{DRAIN_TIMEOUT, Peer, PipeError, Reader, Writer, run_both};
 use super::session::{Gate, Output, Session};
 use crate::log::Stopped;
 
@@ -58,7 +58,7 @@ pub(super) async fn serve(forwarder: &Forwarder, client: Peer, server: Result<Pe
     let relay = Relay { rules, session: Session::new(rules).into(), to_sandbox: Mutex::new(writer) };
     // The server's settings must be the first frame.
     let download = relay.download(&mut server.reader, relay.to_sandbox.lock().await);
-    if both(relay.upload(&mut reader, &mut server.writer), download).await.is_err() {
+    if run_both(relay.upload(&mut reader, &mut server.writer), download).await.is_err() {
         forwarder.connection.abort();
     }
 }
@@ -72,45 +72,52 @@ fn stand_in(forwarder: &Forwarder) -> Peer {
             far.write_all(&Frame { kind: kind::SETTINGS, flags, stream: 0, payload: Vec::new() }.encode())
                 .await?;
         }
-        timeout(LINGER, tokio::io::copy(&mut far, &mut tokio::io::sink())).await?
+        timeout(DRAIN_TIMEOUT, tokio::io::copy(&mut far, &mut tokio::io::sink())).await?
     });
     Peer::new(Box::new(near))
 }
 
 impl Relay<'_> {
-    async fn upload(&self, from: &mut Reader, to: &mut Writer) -> Result<(), Broken> {
+    async fn upload(&self, from: &mut Reader, to: &mut Writer) -> Result<(), PipeError> {
         match self.copy_requests(from, to).await {
-            Err(Broken::Closed) => {
+            Err(PipeError::Closed) => {
                 self.session.lock().abandon();
-                to.shutdown().await.map_err(Broken::Write)
+                to.shutdown().await.map_err(PipeError::Write)
             }
-            Err(Broken::Invalid(reason)) => {
+            Err(PipeError::Invalid(reason)) => {
                 let last = self.session.lock().last_stream;
-                let mut goaway = Frame::of_words(kind::GOAWAY, 0, &[last, code::PROTOCOL_ERROR]);
+                let mut goaway = Frame::from_words(kind::GOAWAY, 0, &[last, code::PROTOCOL_ERROR]);
                 goaway.payload.extend(self.rules.malformed(reason).text.bytes());
-                let _ = timeout(LINGER, async { tokio::join!(to.flush(), self.insert(vec![goaway])) }).await;
-                Err(Broken::Invalid(reason))
+                let _ = timeout(DRAIN_TIMEOUT, async { tokio::join!(to.flush(), self.insert(vec![goaway])) })
+                    .await;
+                Err(PipeError::Invalid(reason))
             }
             other => other,
         }
     }
 
-    async fn copy_requests(&self, from: &mut Reader, to: &mut Writer) -> Result<(), Broken> {
+    async fn copy_requests(&self, from: &mut Reader, to: &mut Writer) -> Result<(), PipeError> {
         let mut preface = [0; PREFACE.len()];
         frame::read_exact(from, &mut preface).await?;
-        to.write_all(PREFACE).await.map_err(Broken::Write)?;
+        to.write_all(PREFACE).await.map_err(PipeError::Write)?;
         if preface != PREFACE {
-            return Err(Broken::Invalid(BAD_FRAME));
+            return Err(PipeError::Invalid(BAD_FRAME));
         }
         let mut must_reconnect = self.rules.stopped.is_some();
         loop {
             let frame = Frame::read(from).await?;
             let Output { to_server, mut to_sandbox } =
-                self.session.lock().on_sandbox_frame(frame).map_err(Broken::Invalid)?;
+                self.session.lock().on_sandbox_frame(frame).map_err(PipeError::Invalid)?;
             frame::write(to, &to_server, !to_sandbox.is_empty() || !Frame::is_buffered(from)).await?;
             if !to_sandbox.is_empty() {
-                if std::mem::take(&mut must_reconnect) {
-                    to_sandbox.push(Frame::of_words(kind::GOAWAY, 0, &[frame::LOW_31_BITS, code::NO_ERROR]));
+                // Without a server, this connection can serve no later request either.
+                if must_reconnect {
+                    must_reconnect = false;
+                    to_sandbox.push(Frame::from_words(
+                        kind::GOAWAY,
+                        0,
+                        &[frame::LOW_31_BITS, code::NO_ERROR],
+                    ));
                 }
                 self.insert(to_sandbox).await;
             }
@@ -122,25 +129,30 @@ impl Relay<'_> {
         let _ = frame::write(&mut *self.to_sandbox.lock().await, &frames, true).await;
     }
 
-    async fn download(&self, from: &mut Reader, locked: MutexGuard<'_, Writer>) -> Result<(), Broken> {
+    async fn download(&self, from: &mut Reader, locked: MutexGuard<'_, Writer>) -> Result<(), PipeError> {
         let copied = self.copy_responses(from, locked).await;
         let forwarder = self.rules.forwarder;
-        if let Err(broken) = &copied
-            && self.session.lock().abandon()
-        {
-            forwarder.fail_response(forwarder.tls_name.as_ref(), broken);
+        if let Err(error) = &copied {
+            let owed_response = self.session.lock().abandon();
+            if owed_response {
+                forwarder.fail_response(forwarder.tls_name.as_ref(), error);
+            }
         }
         match copied {
-            Err(Broken::Closed) => self.to_sandbox.lock().await.shutdown().await.map_err(Broken::Write),
+            Err(PipeError::Closed) => self.to_sandbox.lock().await.shutdown().await.map_err(PipeError::Write),
             other => other,
         }
     }
 
-    async fn copy_responses(&self, from: &mut Reader, locked: MutexGuard<'_, Writer>) -> Result<(), Broken> {
+    async fn copy_responses(
+        &self,
+        from: &mut Reader,
+        locked: MutexGuard<'_, Writer>,
+    ) -> Result<(), PipeError> {
         let mut locked = Some(locked);
         loop {
             let mut frame = Frame::read(from).await?;
-            self.session.lock().on_server_frame(&mut frame).map_err(Broken::Invalid)?;
+            self.session.lock().on_server_frame(&mut frame).map_err(PipeError::Invalid)?;
             let mut to = match locked {
                 Some(to) => to,
                 None => self.to_sandbox.lock().await,

@@ -13,7 +13,7 @@ use crate::sandbox::Connection;
 const READ_BUFFER_BYTES: usize = 64 * 1024;
 const WRITE_BUFFER_BYTES: usize = 16 * 1024;
 /// How long a peer has to finish once the other has stopped reading.
-pub(super) const LINGER: Duration = Duration::from_secs(30);
+pub(super) const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(super) type Reader = BufReader<ReadHalf<Box<dyn Io>>>;
 pub(super) type Writer = BufWriter<WriteHalf<Box<dyn Io>>>;
@@ -33,18 +33,25 @@ impl Peer {
         }
     }
 
-    /// The directions to and from `other`.
-    pub(super) fn pipes<'a>(&'a mut self, other: &'a mut Self) -> (Pipe<'a>, Pipe<'a>) {
-        (
-            Pipe { from: &mut self.reader, to: &mut other.writer },
-            Pipe { from: &mut other.reader, to: &mut self.writer },
-        )
+    /// Connects the sandbox, which is this peer, to its server.
+    pub(super) fn pipes<'a>(&'a mut self, server: &'a mut Self) -> Pipes<'a> {
+        Pipes {
+            up: Pipe { from: &mut self.reader, to: &mut server.writer },
+            down: Pipe { from: &mut server.reader, to: &mut self.writer },
+        }
     }
+}
+
+/// Both directions of a connection.
+pub(super) struct Pipes<'a> {
+    /// From the sandbox to the server.
+    pub up: Pipe<'a>,
+    pub down: Pipe<'a>,
 }
 
 /// Why one direction has stopped.
 #[derive(Debug)]
-pub(super) enum Broken {
+pub(super) enum PipeError {
     /// The sender has closed its direction.
     Closed,
     /// The sender's connection has failed.
@@ -55,7 +62,7 @@ pub(super) enum Broken {
     Invalid(&'static str),
 }
 
-impl fmt::Display for Broken {
+impl fmt::Display for PipeError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Closed => f.write_str("the connection was closed"),
@@ -72,36 +79,36 @@ pub(super) struct Pipe<'a> {
 }
 
 impl Pipe<'_> {
-    pub(super) async fn write(&mut self, bytes: &[u8]) -> Result<(), Broken> {
-        self.to.write_all(bytes).await.map_err(Broken::Write)
+    pub(super) async fn write(&mut self, bytes: &[u8]) -> Result<(), PipeError> {
+        self.to.write_all(bytes).await.map_err(PipeError::Write)
     }
 
-    pub(super) async fn flush(&mut self) -> Result<(), Broken> {
-        self.to.flush().await.map_err(Broken::Write)
+    pub(super) async fn flush(&mut self) -> Result<(), PipeError> {
+        self.to.flush().await.map_err(PipeError::Write)
     }
 
-    pub(super) async fn close(&mut self) -> Result<(), Broken> {
-        self.to.shutdown().await.map_err(Broken::Write)
+    pub(super) async fn close(&mut self) -> Result<(), PipeError> {
+        self.to.shutdown().await.map_err(PipeError::Write)
     }
 
     /// Waits until input is buffered.
-    pub(super) async fn fill(&mut self) -> Result<(), Broken> {
+    pub(super) async fn fill(&mut self) -> Result<(), PipeError> {
         if self.from.buffer().is_empty() {
             self.flush().await?;
         }
-        if self.from.fill_buf().await.map_err(Broken::Read)?.is_empty() {
-            Err(Broken::Closed)
+        if self.from.fill_buf().await.map_err(PipeError::Read)?.is_empty() {
+            Err(PipeError::Closed)
         } else {
             Ok(())
         }
     }
 
     /// Copies exactly `length` bytes.
-    pub(super) async fn copy(&mut self, mut length: u64) -> Result<(), Broken> {
+    pub(super) async fn copy(&mut self, mut length: u64) -> Result<(), PipeError> {
         while length > 0 {
             self.fill().await?;
             let count = length.min(self.from.buffer().len() as u64) as usize;
-            self.to.write_all(&self.from.buffer()[..count]).await.map_err(Broken::Write)?;
+            self.to.write_all(&self.from.buffer()[..count]).await.map_err(PipeError::Write)?;
             self.from.consume(count);
             length -= count as u64;
         }
@@ -109,9 +116,9 @@ impl Pipe<'_> {
     }
 
     /// Copies until the sender closes, and then closes too.
-    pub(super) async fn copy_rest(&mut self) -> Result<(), Broken> {
+    pub(super) async fn copy_rest(&mut self) -> Result<(), PipeError> {
         match self.copy(u64::MAX).await {
-            Err(Broken::Closed) => self.close().await,
+            Err(PipeError::Closed) => self.close().await,
             other => other,
         }
     }
@@ -119,17 +126,17 @@ impl Pipe<'_> {
 
 /// Runs two directions to their ends. A failed write lets the other direction finish, because a peer often states its
 /// reason before it stops reading.
-pub(super) async fn both(
-    one: impl Future<Output = Result<(), Broken>>,
-    other: impl Future<Output = Result<(), Broken>>,
-) -> Result<(), Broken> {
+pub(super) async fn run_both(
+    one: impl Future<Output = Result<(), PipeError>>,
+    other: impl Future<Output = Result<(), PipeError>>,
+) -> Result<(), PipeError> {
     async fn finish(
-        first: Result<(), Broken>,
-        rest: impl Future<Output = Result<(), Broken>>,
-    ) -> Result<(), Broken> {
+        first: Result<(), PipeError>,
+        rest: impl Future<Output = Result<(), PipeError>>,
+    ) -> Result<(), PipeError> {
         match first {
             Ok(()) => rest.await,
-            Err(Broken::Write(_)) => timeout(LINGER, rest).await.unwrap_or(Ok(())).and(first),
+            Err(PipeError::Write(_)) => timeout(DRAIN_TIMEOUT, rest).await.unwrap_or(Ok(())).and(first),
             Err(_) => first,
         }
     }
@@ -142,9 +149,9 @@ pub(super) async fn both(
 }
 
 /// Copies both ways until both peers have closed.
-pub(super) async fn tunnel(client: &mut Peer, server: &mut Peer) -> Result<(), Broken> {
-    let (mut up, mut down) = client.pipes(server);
-    both(up.copy_rest(), down.copy_rest()).await
+pub(super) async fn tunnel(client: &mut Peer, server: &mut Peer) -> Result<(), PipeError> {
+    let Pipes { mut up, mut down } = client.pipes(server);
+    run_both(up.copy_rest(), down.copy_rest()).await
 }
 
 /// Relays a connection unread. An error of the server reaches the sandbox as a reset.

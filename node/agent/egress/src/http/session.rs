@@ -95,12 +95,14 @@ impl<G: Gate> Session<G> {
             }
             kind::RST_STREAM => {
                 let code = frame.first_word()?;
-                if self.streams.remove(&frame.stream).is_some_and(|stream| stream.is_receiving) {
+                let reset = self.streams.remove(&frame.stream);
+                if reset.is_some_and(|stream| stream.is_receiving) {
                     self.gate.fail(&format!("the server reset the request with HTTP/2 error {code}"));
                 }
             }
             kind::SETTINGS if !frame.has(flag::ACK) => {
-                if !std::mem::replace(&mut self.has_server_settings, true) {
+                if !self.has_server_settings {
+                    self.has_server_settings = true;
                     frame.default_setting(setting::MAX_CONCURRENT_STREAMS, MAX_STREAMS);
                 }
                 frame.limit_setting(setting::MAX_CONCURRENT_STREAMS, MAX_STREAMS);
@@ -132,9 +134,15 @@ impl<G: Gate> Session<G> {
         let passes = match frame.kind {
             kind::HEADERS => return self.on_headers(frame),
             kind::DATA => {
-                let passes = is_known && self.count(&frame, frame.content()?.len(), &mut output);
+                let passes = if is_known {
+                    self.count_body(&frame, frame.content()?.len(), &mut output)
+                } else {
+                    false
+                };
+                // The server never sees discarded data, so the proxy returns its credit to the sandbox.
                 if !passes && !frame.payload.is_empty() {
-                    let credit = |id| Frame::of_words(kind::WINDOW_UPDATE, id, &[frame.payload.len() as u32]);
+                    let credit =
+                        |id| Frame::from_words(kind::WINDOW_UPDATE, id, &[frame.payload.len() as u32]);
                     output.to_sandbox.push(credit(0));
                     output.to_sandbox.extend((!is_known && !frame.has(flag::END_STREAM)).then(|| credit(id)));
                 }
@@ -145,7 +153,7 @@ impl<G: Gate> Session<G> {
                 let increment = frame.first_word()? & LOW_31_BITS;
                 let repaid = increment.min(self.debt);
                 self.debt -= repaid;
-                frame = Frame::of_words(kind::WINDOW_UPDATE, 0, &[increment - repaid]);
+                frame = Frame::from_words(kind::WINDOW_UPDATE, 0, &[increment - repaid]);
                 increment > repaid
             }
             kind::WINDOW_UPDATE => is_known,
@@ -188,29 +196,33 @@ impl<G: Gate> Session<G> {
             return Ok(output);
         }
         let start = if frame.has(flag::PRIORITY) { PRIORITY_BYTES } else { 0 };
+        // A client's streams have odd ids.
         let (priority, block) =
             frame.payload.split_at_checked(start).filter(|_| id % 2 == 1).ok_or(BAD_FRAME)?;
         let explain =
             |error| if matches!(error, compcol::Error::OutputLimitExceeded) { TOO_LARGE } else { BAD_FRAME };
+        // Every block is decoded, even that of a refused stream, because it changes the decoder's table.
         let mut fields = Fields(self.decoder.decode(block).map_err(explain)?);
         if id > self.last_stream {
             self.last_stream = id;
             if self.streams.len() == MAX_STREAMS {
-                output.to_sandbox.push(Frame::of_words(kind::RST_STREAM, id, &[code::REFUSED_STREAM]));
+                output.to_sandbox.push(Frame::from_words(kind::RST_STREAM, id, &[code::REFUSED_STREAM]));
             } else if let Err(rejection) = self.open(&frame, &mut fields) {
                 output.to_sandbox = self.reject(id, rejection, fields.get(":method") == Some(b"HEAD"));
             }
         } else {
+            // A later block of a stream holds its trailers.
             check_fields(&fields, &[])?;
             if !frame.has(flag::END_STREAM) {
                 return Err(BAD_FRAME);
             }
             self.gate.restrict_trailers(&mut fields);
         }
-        if self.count(&frame, 0, &mut output) {
+        let passes = self.count_body(&frame, 0, &mut output);
+        if passes {
             let payload = [priority, &self.encoder.encode(&fields.0)].concat();
             output.to_server =
-                Frame::of_headers(id, frame.flags & (flag::END_STREAM | flag::PRIORITY), &payload);
+                Frame::from_header_block(id, frame.flags & (flag::END_STREAM | flag::PRIORITY), &payload);
         }
         Ok(output)
     }
@@ -225,14 +237,14 @@ impl<G: Gate> Session<G> {
 
     /// Counts `length` bytes of a request's body, and returns whether their frame passes. A wrong `Content-Length`
     /// resets the stream, since it would smuggle a request past a server that translates to HTTP/1.
-    fn count(&mut self, frame: &Frame, length: usize, output: &mut Output) -> bool {
+    fn count_body(&mut self, frame: &Frame, length: usize, output: &mut Output) -> bool {
         let Some(mut stream) = self.streams.remove(&frame.stream) else { return false };
         let length = length as u64;
         let ends = frame.has(flag::END_STREAM);
         if !stream.is_sending
             || stream.unsent.is_some_and(|unsent| length > unsent || (ends && length < unsent))
         {
-            let reset = || Frame::of_words(kind::RST_STREAM, frame.stream, &[code::PROTOCOL_ERROR]);
+            let reset = || Frame::from_words(kind::RST_STREAM, frame.stream, &[code::PROTOCOL_ERROR]);
             output.to_server.push(reset());
             // After a complete response, this is how curl stops an upload.
             if stream.is_receiving {
@@ -259,7 +271,7 @@ impl<G: Gate> Session<G> {
             .encode(&fields);
         let payload = if is_head { Vec::new() } else { text.into_bytes() };
         self.debt = self.debt.saturating_add(payload.len() as u32);
-        let mut frames = Frame::of_headers(id, 0, &block);
+        let mut frames = Frame::from_header_block(id, 0, &block);
         frames.push(Frame { kind: kind::DATA, flags: flag::END_STREAM, stream: id, payload });
         frames
     }
@@ -323,7 +335,7 @@ mod tests {
         let pairs = text.split(' ').map(|pair| pair.split_once('=').unwrap());
         let fields: Vec<_> =
             pairs.map(|(name, value)| HeaderField::new(name.as_bytes(), value.as_bytes())).collect();
-        Frame::of_headers(id, flags, &HpackEncoder::new().encode(&fields)).remove(0)
+        Frame::from_header_block(id, flags, &HpackEncoder::new().encode(&fields)).remove(0)
     }
 
     fn data(flags: u8, length: usize) -> Frame {
@@ -381,7 +393,7 @@ mod tests {
         assert_eq!((to_server.len(), to_sandbox[0].stream, to_sandbox[0].first_word()), (0, 0, Ok(7)));
         for expected in [8, 10] {
             assert_eq!(
-                send(Frame::of_words(kind::WINDOW_UPDATE, 0, &[10])).to_server[0].first_word(),
+                send(Frame::from_words(kind::WINDOW_UPDATE, 0, &[10])).to_server[0].first_word(),
                 Ok(expected)
             );
         }
@@ -394,7 +406,7 @@ mod tests {
             MAX_STREAMS
         );
         let mut session = Session::new(OneHost);
-        let mut frames = Frame::of_headers(1, 0, &vec![0; 2 * MAX_HEAD_BYTES]).into_iter();
+        let mut frames = Frame::from_header_block(1, 0, &vec![0; 2 * MAX_HEAD_BYTES]).into_iter();
         assert_eq!(frames.find_map(|frame| session.on_sandbox_frame(frame).err()), Some(TOO_LARGE));
     }
 
