@@ -17,9 +17,9 @@ use sandkeeper_async::blocking;
 use sandkeeper_egress::Policy;
 use sandkeeper_proto::v1;
 
+use super::RECORD_FILE;
 use super::port_filter::Filter;
-use super::proxy::Proxies;
-use super::proxy::Refusals;
+use super::proxy::{Proxies, Refusals};
 use super::{NetworkFault, Networks, Record};
 
 /// A sandbox's rules without their secrets, in its network's directory.
@@ -37,7 +37,13 @@ pub(super) struct Proxied {
     /// A log outlives its sandbox's network, so that it can explain an exit.
     logs: Mutex<HashMap<String, v1::EgressLog>>,
     /// Plans that have arrived before their generation was connected.
-    early: Mutex<HashMap<String, (u64, EgressPlan)>>,
+    early: Mutex<HashMap<String, EarlyPlan>>,
+}
+
+#[derive(Debug)]
+struct EarlyPlan {
+    generation: u64,
+    plan: EgressPlan,
 }
 
 impl Proxied {
@@ -93,19 +99,19 @@ impl Networks {
 
     /// Replaces the rules of a sandbox, which may still be starting. After `Ok`, nothing that they forbid passes.
     pub async fn set_egress(&self, id: &str, generation: u64, plan: &EgressPlan) -> Result<(), NetworkFault> {
-        let shared = self.place(id);
-        let place = shared.lock().await;
-        let result = if place.is_connected && place.generation.is_none_or(|own| own == generation) {
+        let shared = self.state(id);
+        let state = shared.lock().await;
+        let result = if state.is_connected && state.generation.is_none_or(|own| own == generation) {
             self.change_egress(id, plan).await
         } else {
             let mut early = self.proxied.early.lock();
-            if early.get(id).is_none_or(|(known, _)| *known <= generation) {
-                early.insert(id.to_owned(), (generation, plan.clone()));
+            if early.get(id).is_none_or(|known| known.generation <= generation) {
+                early.insert(id.to_owned(), EarlyPlan { generation, plan: plan.clone() });
             }
             Ok(())
         };
-        drop(place);
-        self.forget(id, &shared);
+        drop(state);
+        self.prune_state(id, &shared);
         result
     }
 
@@ -113,10 +119,10 @@ impl Networks {
     pub async fn egress_log(&self, id: &str) -> v1::EgressLog {
         let live = async {
             // Each removal asks, and must not wait for the lock.
-            self.addresses().of(id)?;
+            self.addresses().get(id)?;
             // The address cannot pass to another sandbox under this lock.
             let mut proxies = self.proxied.proxies.lock().await;
-            let address = self.addresses().of(id)?;
+            let address = self.addresses().get(id)?;
             proxies.log(address).await
         };
         live.await.or_else(|| self.proxied.logs.lock().get(id).cloned()).unwrap_or_default()
@@ -129,7 +135,7 @@ impl Networks {
 
     /// The stored plan of a sandbox, which has no secrets. `None` if it has no network, or the plan cannot be read.
     pub async fn stored_egress(&self, id: &str) -> Option<v1::EgressPlan> {
-        self.addresses().of(id)?;
+        self.addresses().get(id)?;
         let path = self.dir.join(id).join(PLAN_FILE);
         let stored = blocking(move || files::read_if_there(&path)).await.ok()?;
         v1::EgressPlan::decode(&stored.unwrap_or_default()[..]).ok()
@@ -143,9 +149,9 @@ impl Networks {
 
     /// Applies a plan that has arrived while this generation was starting.
     pub(super) async fn apply_early_egress(&self, id: &str, generation: u64) -> Result<(), NetworkFault> {
-        let early = self.proxied.early.lock().remove(id).filter(|(own, _)| *own == generation);
-        let Some((_, plan)) = early else { return Ok(()) };
-        self.change_egress(id, &plan).await
+        let early = self.proxied.early.lock().remove(id);
+        let Some(early) = early.filter(|early| early.generation == generation) else { return Ok(()) };
+        self.change_egress(id, &early.plan).await
     }
 
     /// Applies the stored rules again after a restart of the agent, which may have died while it changed them.
@@ -154,7 +160,7 @@ impl Networks {
         let Some(stored) = blocking(move || files::read_if_there(&path)).await? else { return Ok(()) };
         let plan = v1::EgressPlan::decode(&stored[..]).map_err(|error| error.to_string());
         // The previous proxy has passed on the secrets, which are not stored.
-        let address = self.addresses().of(id).unwrap_or(Ipv4Addr::UNSPECIFIED);
+        let address = self.addresses().get(id).unwrap_or(Ipv4Addr::UNSPECIFIED);
         let whole = self
             .proxied
             .proxies
@@ -168,9 +174,9 @@ impl Networks {
 
     async fn change_egress(&self, id: &str, plan: &EgressPlan) -> Result<(), NetworkFault> {
         // Without either, the sandbox has no route out.
-        let address = self.addresses().of(id).filter(|_| self.can_filter || self.hub.nat.is_some());
+        let address = self.addresses().get(id).filter(|_| self.can_filter || self.hub.nat.is_some());
         let Some(address) = address else { return Ok(()) };
-        let path = self.dir.join(id).join("network.json");
+        let path = self.dir.join(id).join(RECORD_FILE);
         let read = path.clone();
         let record =
             blocking(move || read_record::<Record>(&read)).await.map_err(FileFault::of("read", &path))?;
@@ -212,6 +218,6 @@ impl Networks {
         let stored = Arc::clone(&plan.stored);
         blocking(move || files::replace(&path, &stored, Durability::UntilReboot)).await?;
         let set = Box::pin(self.proxied.proxies.lock().await.set(id, address, plan, proxies_web)).await;
-        set.map_err(NetworkFault::of("cannot start the egress proxy"))
+        set.map_err(NetworkFault::wrap("cannot start the egress proxy"))
     }
 }

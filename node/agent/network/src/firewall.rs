@@ -9,7 +9,7 @@ use std::process::{Command, Stdio};
 use std::{fs, io};
 
 use ipnet::Ipv4Net;
-use sandkeeper_agent_base::files::find_program;
+use sandkeeper_system::programs;
 
 use super::plan::is_uplink;
 
@@ -75,7 +75,7 @@ impl Firewall {
         }
         // Listing a legacy table would create it.
         let legacy = fs::read_to_string("/proc/thread-self/net/ip_tables_names").unwrap_or_default();
-        if legacy.contains("filter") && find_program(LEGACY).is_some() {
+        if legacy.contains("filter") && programs::find(LEGACY).is_some() {
             tables.push(parse_legacy(&output(LEGACY, &["--wait", "2", "-S"])?));
         }
         Ok(Self(tables))
@@ -83,6 +83,7 @@ impl Firewall {
 
     /// The firewalls that drop the packets of sandboxes in `subnet`, or the responses.
     pub fn blocking_egress(&self, subnet: Ipv4Net) -> Vec<Blockage> {
+        // The name of every agent's uplink begins with `sk`. nft writes the wildcard as `*`, and iptables as `+`.
         let is_ours = |rule: &Rule, interface: &str, address: &str| {
             rule.after(interface).any(|name| ["sk*", "sk+"].contains(&name) || is_uplink(name))
                 || rule
@@ -93,11 +94,12 @@ impl Firewall {
         let is_response = |rule: &Rule| {
             (rule.has("established") || rule.has("conntrack")) && !rule.has("oifname") && !rule.has("iifname")
         };
+        // Packets must pass in both directions.
         let allows = |rules: &[&Rule]| {
             rules.iter().any(|rule| is_ours(rule, "iifname", "saddr"))
                 && rules.iter().any(|rule| is_ours(rule, "oifname", "daddr") || is_response(rule))
         };
-        self.blocking("forward", allows, |manager, Chain { name, final_drop }| match manager {
+        self.blockages("forward", allows, |manager, Chain { name, final_drop }| match manager {
             Manager::Firewalld => firewalld("--zone=trusted --add-interface=sk+"),
             Manager::Ufw => "ufw route allow in on sk+".to_owned(),
             Manager::Iptables(program) => {
@@ -132,7 +134,7 @@ impl Firewall {
                 rule.has("saddr") || rule.after("iifname").take(1).any(is_remote)
             }
         };
-        self.blocking(
+        self.blockages(
             "input",
             |rules| rules.iter().any(allows),
             |manager, chain| match manager {
@@ -144,7 +146,9 @@ impl Firewall {
         )
     }
 
-    fn blocking(
+    /// Finds the chains on `hook` that drop by default. `allows` judges a chain's accepting rules, and `command` gives
+    /// the remedy.
+    fn blockages(
         &self,
         hook: &str,
         allows: impl Fn(&[&Rule]) -> bool,
@@ -316,7 +320,7 @@ fn parse_legacy(listing: &str) -> Table {
 
 pub(super) fn output(program: &str, args: &[&str]) -> io::Result<String> {
     let path =
-        find_program(program).ok_or_else(|| io::Error::other(format!("{program} is not installed")))?;
+        programs::find(program).ok_or_else(|| io::Error::other(format!("{program} is not installed")))?;
     let output = Command::new(path).args(args).stdin(Stdio::null()).output()?;
     if !output.status.success() {
         return Err(io::Error::other(format!(

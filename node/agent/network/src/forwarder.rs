@@ -26,23 +26,23 @@ use tokio_util::task::TaskTracker;
 use super::NetworkFault;
 
 /// The longest that a forwarder may take to open its ports.
-const START_DEADLINE: Duration = Duration::from_secs(30);
+const START_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a killed forwarder may take to exit on a very busy host.
-const END_DEADLINE: Duration = Duration::from_secs(10);
+const EXIT_TIMEOUT: Duration = Duration::from_secs(10);
 /// The polling interval for a killed forwarder.
-const LOOK_AGAIN: Duration = Duration::from_millis(1);
+const POLL_INTERVAL: Duration = Duration::from_millis(1);
 /// The delay before a forwarder is restarted. If it exited with its sandbox, supervision stops meanwhile.
 const FIRST_PAUSE: Duration = Duration::from_millis(200);
 const LONGEST_PAUSE: Duration = Duration::from_secs(30);
 
-/// The files of a forwarder.
+/// Controls a sandbox's forwarder through its files, so that a restarted agent finds it again.
 #[derive(Clone, Debug)]
-pub(super) struct Files {
+pub(super) struct Forwarder {
     dir: PathBuf,
     program: PathBuf,
 }
 
-impl Files {
+impl Forwarder {
     /// The files in a sandbox's directory. `program` has the forwarder as a subcommand.
     pub(super) fn new(dir: &Path, program: &Path) -> Self {
         Self { dir: dir.to_owned(), program: program.to_owned() }
@@ -82,12 +82,13 @@ impl Files {
 
     /// Starts a forwarder and waits until its ports are open. `Err`: the reason, for users. It has then exited.
     pub(super) async fn start(&self) -> Result<(), String> {
-        let files = self.clone();
-        let mut child =
-            blocking(move || files.spawn()).await.map_err(|fault| format!("{fault}: {}", fault.source))?;
+        let forwarder = self.clone();
+        let mut child = blocking(move || forwarder.spawn())
+            .await
+            .map_err(|fault| format!("{fault}: {}", fault.source))?;
         let mut line = String::new();
         let read = match child.stdout.take() {
-            Some(stdout) => timeout(START_DEADLINE, BufReader::new(stdout).read_line(&mut line)).await,
+            Some(stdout) => timeout(START_TIMEOUT, BufReader::new(stdout).read_line(&mut line)).await,
             None => Ok(Ok(0)),
         };
         let reason = match (read, line.trim_end()) {
@@ -95,7 +96,7 @@ impl Files {
             (Ok(Ok(_)), line) if line.starts_with("failed ") => line["failed ".len()..].to_owned(),
             (Ok(Ok(_)), _) => "the port forwarder was killed before it opened the ports".to_owned(),
             (Ok(Err(error)), _) => format!("cannot read from the port forwarder: {error}"),
-            (Err(_), _) => format!("the port forwarder did not open the ports within {START_DEADLINE:?}"),
+            (Err(_), _) => format!("the port forwarder did not open the ports within {START_TIMEOUT:?}"),
         };
         // It may have ended already.
         let _ = child.kill().await;
@@ -128,13 +129,13 @@ impl Files {
     }
 
     /// Stops the forwarder, if there is one. After `Ok`, its ports are free.
-    pub(super) async fn end(&self) -> Result<(), NetworkFault> {
-        let files = self.clone();
-        let ended = blocking(move || files.end_here()).await;
-        ended.map_err(NetworkFault::of("cannot stop the sandbox's port forwarder"))
+    pub(super) async fn stop(&self) -> Result<(), NetworkFault> {
+        let forwarder = self.clone();
+        let stopped = blocking(move || forwarder.stop_blocking()).await;
+        stopped.map_err(NetworkFault::wrap("cannot stop the sandbox's port forwarder"))
     }
 
-    fn end_here(&self) -> io::Result<()> {
+    fn stop_blocking(&self) -> io::Result<()> {
         let lock = match File::open(self.lock()) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
             lock => lock?,
@@ -143,7 +144,7 @@ impl Files {
         loop {
             match lock.try_lock() {
                 Ok(()) => return Ok(()),
-                Err(TryLockError::WouldBlock) if begun.elapsed() < END_DEADLINE => {}
+                Err(TryLockError::WouldBlock) if begun.elapsed() < EXIT_TIMEOUT => {}
                 Err(error) => return Err(error.into()),
             }
             // A forwarder that has just started may not have recorded its process id yet.
@@ -153,7 +154,7 @@ impl Files {
                     Err(error) => return Err(error.into()),
                 }
             }
-            std::thread::sleep(LOOK_AGAIN);
+            std::thread::sleep(POLL_INTERVAL);
         }
     }
 }
@@ -163,7 +164,7 @@ impl Files {
     deprecated,
     reason = "what takes its place is unsafe, because of descriptors that are not owned; this one is"
 )]
-async fn gone(handle: OwnedFd) -> io::Result<()> {
+async fn wait_for_exit(handle: OwnedFd) -> io::Result<()> {
     AsyncFd::with_interest(handle, Interest::READABLE)?.readable().await.map(|_| ())
 }
 
@@ -178,12 +179,12 @@ impl Supervisor {
     /// Resumes the running forwarder, or starts one. `released`: the agent shuts down and leaves it running.
     pub(super) fn new(
         sandbox_id: &str,
-        files: Files,
+        forwarder: Forwarder,
         released: &CancellationToken,
         tasks: &TaskTracker,
     ) -> Self {
         let stop = released.child_token();
-        let task = tasks.spawn(keep(sandbox_id.to_owned(), files, stop.clone()));
+        let task = tasks.spawn(supervise(sandbox_id.to_owned(), forwarder, stop.clone()));
         Self { stop, task }
     }
 
@@ -196,20 +197,20 @@ impl Supervisor {
 }
 
 /// A start in progress is awaited, because an unknown forwarder could not be stopped.
-async fn keep(sandbox_id: String, files: Files, stop: CancellationToken) {
+async fn supervise(sandbox_id: String, forwarder: Forwarder, stop: CancellationToken) {
     let mut backoff = Backoff::new(FIRST_PAUSE, LONGEST_PAUSE);
     loop {
-        let looked = files.clone();
-        let reason = match blocking(move || looked.find()).await {
+        let to_find = forwarder.clone();
+        let reason = match blocking(move || to_find.find()).await {
             Ok(Some(handle)) => {
                 backoff.reset();
-                match stop.run_until_cancelled(gone(handle)).await {
+                match stop.run_until_cancelled(wait_for_exit(handle)).await {
                     None => return,
                     Some(Ok(())) => "the process exited".to_owned(),
                     Some(Err(error)) => error.to_string(),
                 }
             }
-            Ok(None) => match files.start().await {
+            Ok(None) => match forwarder.start().await {
                 Ok(()) => continue,
                 Err(reason) => reason,
             },

@@ -74,19 +74,19 @@ impl HostForwarding {
     }
 
     /// Whether the table is in place, if one is needed.
-    pub(super) fn is_whole(&self) -> io::Result<bool> {
-        Ok(self.marked().is_none() || nat::exists(TABLE)?)
+    pub(super) fn is_intact(&self) -> io::Result<bool> {
+        Ok(self.read_marker().is_none() || nat::exists(TABLE)?)
     }
 
     /// The interfaces that forwarded before an agent turned forwarding on. `None`: no agent did.
     fn kept(&self) -> io::Result<Option<Vec<String>>> {
-        match self.marked() {
+        match self.read_marker() {
             None if nat::exists(TABLE)? => nat::interface_set(TABLE, "kept").map(Some),
             marked => Ok(marked),
         }
     }
 
-    fn marked(&self) -> Option<Vec<String>> {
+    fn read_marker(&self) -> Option<Vec<String>> {
         let marker = fs::read_to_string(&self.marker).ok()?;
         let mut lines = marker.lines();
         (lines.next()? == self.boot_id).then(|| lines.map(str::to_owned).collect())

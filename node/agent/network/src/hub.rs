@@ -12,6 +12,7 @@ use sandkeeper_agent_base::userns::{IdMap, is_rootless};
 
 use super::dns::relay::DnsRelay;
 use super::host_forwarding::HostForwarding;
+use super::links::Route;
 use super::nat::Nat;
 use super::port_filter::Filter;
 use super::{links, pasta, plan, port_filter};
@@ -33,7 +34,7 @@ pub(super) struct Hub {
 
 impl Hub {
     /// Creates whatever is missing. A killed agent may have created a part, which sandboxes may be using.
-    pub(super) fn make(&self) -> io::Result<()> {
+    pub(super) fn create(&self) -> io::Result<()> {
         // Without root, a thread cannot return to the host's network, where pasta and the relay must start.
         let configured = std::thread::scope(|scope| scope.spawn(|| self.configure()).join());
         configured.map_err(|_| io::Error::other("the network thread panicked"))??;
@@ -58,7 +59,7 @@ impl Hub {
 
     fn configure(&self) -> io::Result<()> {
         let host_addresses = is_rootless().then(links::addresses).transpose()?;
-        let machine = File::open("/proc/thread-self/ns/net")?;
+        let host_network = File::open("/proc/thread-self/ns/net")?;
         if netns::exists(&self.path)? {
             netns::enter(&self.path)?;
         } else {
@@ -68,13 +69,13 @@ impl Hub {
         }
         without_ipv6()?;
         // Older agents gave the bridge a random MAC address. Announce the new one to their sandboxes.
-        if_there(set("/proc/sys/net/ipv4/conf/bridge/arp_notify", "1"))?;
+        ignore_missing(set("/proc/sys/net/ipv4/conf/bridge/arp_notify", "1"))?;
         let gateway = plan::gateway(self.subnet);
-        links::make_bridge(gateway, self.subnet.prefix_len())?;
+        links::create_bridge(gateway, self.subnet.prefix_len())?;
         let Some(nat) = &self.nat else {
             forward(false)?;
             // An earlier agent may have allowed egress.
-            return self.remove_uplink(&machine);
+            return self.remove_uplink(&host_network);
         };
         nat.restrict_sandboxes()?;
         // Each refusal must reach its sandbox, however many there are.
@@ -86,17 +87,17 @@ impl Hub {
             return forward(true);
         }
         forward(true)?;
-        let outside = plan::machine(self.subnet);
-        links::make_uplink(&machine, &self.uplink, outside)?;
-        netns::enter_open(&machine)?;
+        let outside = plan::host_address(self.subnet);
+        links::create_uplink(&host_network, &self.uplink, outside)?;
+        netns::enter_open(&host_network)?;
         links::route_back(&self.uplink, outside, self.subnet, gateway)?;
         nat.translate(&self.uplink, self.subnet)?;
         self.host_forwarding.enable()
     }
 
     /// Whether its configuration in the host's network is intact.
-    pub(super) fn is_whole(&self) -> io::Result<bool> {
-        Ok(self.nat.is_none() || (Nat::is_there(&self.uplink)? && self.host_forwarding.is_whole()?))
+    pub(super) fn is_intact(&self) -> io::Result<bool> {
+        Ok(self.nat.is_none() || (Nat::is_installed(&self.uplink)? && self.host_forwarding.is_intact()?))
     }
 
     /// The networks that sandboxes have routes to. Rules do not affect them, because a guest's routes cannot be changed.
@@ -148,21 +149,21 @@ impl Hub {
         if !netns::exists(&self.path)? {
             return netns::remove(&self.path);
         }
-        let machine = File::open("/proc/thread-self/ns/net")?;
+        let host_network = File::open("/proc/thread-self/ns/net")?;
         netns::enter(&self.path)?;
-        self.remove_uplink(&machine)?;
+        self.remove_uplink(&host_network)?;
         netns::remove(&self.path)
     }
 
     /// From inside the agent's network: removes the uplink if there is one, and what the host's network has for it.
-    fn remove_uplink(&self, machine: &File) -> io::Result<()> {
+    fn remove_uplink(&self, host_network: &File) -> io::Result<()> {
         if is_rootless() {
             return pasta::stop(&self.path);
         }
         if !links::remove(links::UPLINK)? {
             return Ok(());
         }
-        netns::enter_open(machine)?;
+        netns::enter_open(host_network)?;
         Nat::remove(&self.uplink)?;
         self.host_forwarding.disable()
     }
@@ -184,13 +185,13 @@ fn forward(on: bool) -> io::Result<()> {
 /// Disables IPv6 on new interfaces in this thread's network. With it, sandboxes could reach link neighbours regardless
 /// of their assigned addresses.
 pub(super) fn without_ipv6() -> io::Result<()> {
-    if_there(set("/proc/sys/net/ipv6/conf/default/disable_ipv6", "1"))
+    ignore_missing(set("/proc/sys/net/ipv6/conf/default/disable_ipv6", "1"))
 }
 
 /// Lets any user listen on any port in this thread's network, which is the sandbox's own. Images bind port 80 as
 /// unprivileged users.
 pub(super) fn open_low_ports() -> io::Result<()> {
-    if_there(set("/proc/sys/net/ipv4/ip_unprivileged_port_start", "0"))
+    ignore_missing(set("/proc/sys/net/ipv4/ip_unprivileged_port_start", "0"))
 }
 
 /// Lets every user of this thread's network open ICMP sockets, with which `ping` needs no capability.
@@ -200,11 +201,11 @@ pub(super) fn allow_ping(ids: IdMap) -> io::Result<()> {
         IdMap::Identity | IdMap::Shifted => i32::MAX.unsigned_abs(),
         IdMap::Rootless(count) => count - 1,
     };
-    if_there(set("/proc/sys/net/ipv4/ping_group_range", &format!("{}\t{last}", ids.host(0))))
+    ignore_missing(set("/proc/sys/net/ipv4/ping_group_range", &format!("{}\t{last}", ids.host(0))))
 }
 
 /// Ignores a missing setting: the kernel may lack IPv6, or the bridge may not exist yet.
-fn if_there(set: io::Result<()>) -> io::Result<()> {
+fn ignore_missing(set: io::Result<()>) -> io::Result<()> {
     match set {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         set => set,
@@ -225,7 +226,7 @@ const OTHER_SUBNETS: [&str; 3] = ["10.200.0.0/22", "172.30.0.0/22", "192.168.220
 pub(super) fn collision(subnet: Ipv4Net, is_own: impl Fn(&str) -> bool) -> io::Result<Option<String>> {
     let routes = links::routes_except(is_own)?;
     let taken = |subnet: Ipv4Net| {
-        routes.iter().find(move |(route, _)| {
+        routes.iter().find(move |Route { destination: route, .. }| {
             // Wider routes act as default routes. VPNs install two halves of one.
             let is_near = route.prefix_len() >= 8 && route.contains(&subnet.network());
             is_near || subnet.contains(&route.network())
@@ -234,7 +235,7 @@ pub(super) fn collision(subnet: Ipv4Net, is_own: impl Fn(&str) -> bool) -> io::R
     let free =
         OTHER_SUBNETS.iter().filter_map(|other| other.parse().ok()).find(|other| taken(*other).is_none());
     let instead = free.map_or_else(String::new, |free| format!(", such as {free}"));
-    Ok(taken(subnet).map(|(route, interface)| {
+    Ok(taken(subnet).map(|Route { destination: route, interface }| {
         format!(
             "sandbox subnet {subnet} overlaps with the host's route {route} on {interface}; choose \
              another with --network-subnet{instead}"

@@ -26,6 +26,7 @@ mod access;
 pub mod config;
 mod dns;
 mod egress;
+mod error;
 pub mod firewall;
 mod forwarder;
 mod host_forwarding;
@@ -65,7 +66,8 @@ use tokio_util::task::TaskTracker;
 
 pub use self::access::{Connection, GuestNetwork, TAP};
 use self::dns::relay::DnsRelay;
-use self::forwarder::{Files, Supervisor};
+pub use self::error::NetworkFault;
+use self::forwarder::{Forwarder, Supervisor};
 use self::host_forwarding::HostForwarding;
 use self::hub::Hub;
 use self::nat::Nat;
@@ -73,34 +75,15 @@ pub use self::plan::unusable as unusable_subnet;
 use self::plan::{Addresses, Names};
 pub use self::prepare::check_egress;
 pub use self::prepare::spare_subnet;
-pub use self::proxy::Refusals;
+pub use self::proxy::{RefusalBatch, Refusals};
 use crate::config::NetworkConfig;
 
 /// The most concurrent namespace changes. The kernel serializes them.
 const CONCURRENT_CHANGES: usize = 4;
+/// The file with a sandbox's [`Record`], in its directory.
+const RECORD_FILE: &str = "network.json";
 /// The sandboxes' resolver configuration, in the agent's data directory.
 const RESOLV_CONF: &str = "resolv.conf";
-
-/// A network operation on this host failed.
-#[derive(Debug, thiserror::Error)]
-#[error("{what}")]
-pub struct NetworkFault {
-    what: String,
-    #[source]
-    source: io::Error,
-}
-
-impl NetworkFault {
-    fn of(what: impl Into<String>) -> impl FnOnce(io::Error) -> Self {
-        move |source| Self { what: what.into(), source }
-    }
-}
-
-impl From<FileFault> for NetworkFault {
-    fn from(fault: FileFault) -> Self {
-        Self { what: fault.to_string(), source: fault.source }
-    }
-}
 
 /// A sandbox that is connected.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -113,7 +96,7 @@ pub struct Attached {
     pub is_filtered: bool,
 }
 
-/// `network.json`: what was created for a sandbox.
+/// What was created for a sandbox. It is stored in [`RECORD_FILE`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Record {
     version: u32,
@@ -148,15 +131,16 @@ pub struct Networks {
     /// Whether sandboxes control their own kernels, so that every port needs a filter.
     has_guests: bool,
     ids: IdMap,
-    /// Whether networks are prepared ahead. The agent then creates all of them, also for containers with a user namespace.
+    /// Whether networks are prepared ahead, as [`spares`]. The agent then creates all of them, also for containers
+    /// with a user namespace.
     has_spares: bool,
     spares: Mutex<Vec<spares::Spare>>,
     replenishing: tokio::sync::Mutex<()>,
     /// Whether the hub is known to exist. Locked while it is created or removed.
-    hub_is_there: tokio::sync::Mutex<bool>,
+    hub_exists: tokio::sync::Mutex<bool>,
     /// The program that has the forwarder as a subcommand.
     program: PathBuf,
-    places: Mutex<BTreeMap<String, Arc<tokio::sync::Mutex<Place>>>>,
+    states: Mutex<BTreeMap<String, Arc<tokio::sync::Mutex<NetworkState>>>>,
     addresses: Mutex<Addresses>,
     connections: tokio::sync::Mutex<access::Snapshot>,
     proxied: egress::Proxied,
@@ -167,7 +151,7 @@ pub struct Networks {
 
 /// The state of one sandbox's network. Its lock is held during changes.
 #[derive(Debug, Default)]
-struct Place {
+struct NetworkState {
     /// It is known to exist.
     attached: bool,
     /// It is linked to the bridge.
@@ -189,7 +173,7 @@ impl Networks {
     ) -> Result<Self, NetworkFault> {
         if let Some(address) = config.publish_address {
             let failure = format!("cannot publish ports on {address} (--publish-address)");
-            tokio::net::TcpListener::bind((address, 0)).await.map_err(NetworkFault::of(failure))?;
+            tokio::net::TcpListener::bind((address, 0)).await.map_err(NetworkFault::wrap(failure))?;
         }
         let dir = data_dir.join("network");
         let mut addresses = Addresses::new(config.subnet);
@@ -198,19 +182,20 @@ impl Networks {
         let records = blocking(move || -> Result<_, FileFault> {
             files::create_private_directory(&networks)?;
             let mut records = Vec::new();
-            for id in ids(&networks)? {
+            for id in sandbox_ids(&networks)? {
                 let dir = networks.join(&id);
-                let path = dir.join("network.json");
+                let path = dir.join(RECORD_FILE);
                 match read_record::<Record>(&path).map_err(FileFault::of("read", &path))? {
                     // After a reboot, its process ids and namespaces are invalid.
                     Some(record) if record.boot_id != boot => files::remove(&dir)?,
-                    record => records.extend(record.and_then(|record| Some((id, record.address?)))),
+                    Some(Record { address: Some(address), .. }) => records.push((id, address)),
+                    _ => {}
                 }
             }
             Ok(records)
         });
         for (id, address) in records.await? {
-            addresses.note(&id, address);
+            addresses.insert(&id, address);
         }
         let names = Names::new(data_dir);
         let hub = Hub {
@@ -242,12 +227,12 @@ impl Networks {
             has_spares: false,
             spares: Mutex::default(),
             replenishing: tokio::sync::Mutex::default(),
-            hub_is_there: tokio::sync::Mutex::new(false),
+            hub_exists: tokio::sync::Mutex::new(false),
             names,
             dir,
             boot_id: boot_id.to_owned(),
             program: program.to_owned(),
-            places: Mutex::default(),
+            states: Mutex::default(),
             addresses: Mutex::new(addresses),
             connections: tokio::sync::Mutex::default(),
             proxied,
@@ -296,15 +281,15 @@ impl Networks {
             return Ok(Attached::default());
         }
         let id = &spec.sandbox_id;
-        let shared = self.place(id);
-        let mut place = shared.lock().await;
-        let result = match self.clear(id, &mut place).await {
-            Ok(()) => self.make(spec, until, &mut place).await,
+        let shared = self.state(id);
+        let mut state = shared.lock().await;
+        let result = match self.clear(id, &mut state).await {
+            Ok(()) => self.create(spec, until, &mut state).await,
             Err(fault) => Err(with_causes(&fault)),
         };
-        let cleared = if result.is_err() { self.clear(id, &mut place).await } else { Ok(()) };
-        drop(place);
-        self.forget(id, &shared);
+        let cleared = if result.is_err() { self.clear(id, &mut state).await } else { Ok(()) };
+        drop(state);
+        self.prune_state(id, &shared);
         cleared.map_err(|fault| with_causes(&fault))?;
         result
     }
@@ -316,26 +301,26 @@ impl Networks {
             return Ok(());
         }
         let id = &spec.sandbox_id;
-        let shared = self.place(id);
-        let mut place = shared.lock().await;
-        if !place.was_linked {
+        let shared = self.state(id);
+        let mut state = shared.lock().await;
+        if !state.was_linked {
             self.plug_in(spec).await.map_err(|fault| format!("{fault}: {}", fault.source))?;
         }
         self.apply_early_egress(id, spec.generation).await.map_err(|fault| with_causes(&fault))?;
-        place.is_connected = true;
+        state.is_connected = true;
         if !spec.ports.is_empty() {
-            let files = Files::new(&self.dir.join(id), &self.program);
-            files.start().await?;
-            place.supervisor = Some(Supervisor::new(id, files, &self.released, &self.tasks));
+            let forwarder = Forwarder::new(&self.dir.join(id), &self.program);
+            forwarder.start().await?;
+            state.supervisor = Some(Supervisor::new(id, forwarder, &self.released, &self.tasks));
         }
         Ok(())
     }
 
     /// Removes a sandbox's network. After `Ok`, its host ports and address are free. A missing network is not an error.
     pub async fn detach(&self, sandbox_id: &str) -> Result<(), NetworkFault> {
-        let place = self.place(sandbox_id);
-        let result = self.clear(sandbox_id, &mut *place.lock().await).await;
-        self.forget(sandbox_id, &place);
+        let state = self.state(sandbox_id);
+        let result = self.clear(sandbox_id, &mut *state.lock().await).await;
+        self.prune_state(sandbox_id, &state);
         result
     }
 
@@ -355,47 +340,54 @@ impl Networks {
 
     /// Removes the bridge if no sandbox needs it. The next sandbox recreates it.
     async fn remove_hub(&self) -> Result<(), NetworkFault> {
-        let mut there = self.hub_is_there.lock().await;
+        let mut exists = self.hub_exists.lock().await;
         let path = self.hub.path.clone();
-        // A new user registers its `Place` first, and then checks the hub under this lock.
-        if self.places().is_empty() && blocking(move || netns::is_named(&path)).await {
+        // A new user registers its `NetworkState` first, and then checks the hub under this lock.
+        if self.states().is_empty() && blocking(move || netns::is_named(&path)).await {
             let hub = self.hub.clone();
-            *there = false;
+            *exists = false;
             self.proxied.proxies.lock().await.keep_newest(0).await;
             self.change_networks("cannot remove the agent's network", move || hub.remove()).await?;
         }
         Ok(())
     }
 
-    fn places(&self) -> MutexGuard<'_, BTreeMap<String, Arc<tokio::sync::Mutex<Place>>>> {
-        self.places.lock()
+    fn states(&self) -> MutexGuard<'_, BTreeMap<String, Arc<tokio::sync::Mutex<NetworkState>>>> {
+        self.states.lock()
     }
 
     fn addresses(&self) -> MutexGuard<'_, Addresses> {
         self.addresses.lock()
     }
 
-    fn place(&self, id: &str) -> Arc<tokio::sync::Mutex<Place>> {
-        Arc::clone(self.places().entry(id.to_owned()).or_default())
+    fn state(&self, id: &str) -> Arc<tokio::sync::Mutex<NetworkState>> {
+        Arc::clone(self.states().entry(id.to_owned()).or_default())
     }
 
-    /// Forgets an empty `Place`, unless another task is about to use it.
-    fn forget(&self, id: &str, place: &Arc<tokio::sync::Mutex<Place>>) {
-        let mut places = self.places();
-        let unused = Arc::strong_count(place) == 2 && place.try_lock().is_ok_and(|place| !place.attached);
+    /// Forgets an empty `NetworkState`, unless another task is about to use it.
+    fn prune_state(&self, id: &str, state: &Arc<tokio::sync::Mutex<NetworkState>>) {
+        let mut states = self.states();
+        // One reference is the table's, and one the caller's.
+        let unused = Arc::strong_count(state) == 2 && state.try_lock().is_ok_and(|state| !state.attached);
         if unused {
-            places.remove(id);
+            states.remove(id);
         }
     }
 
     /// The error is a message for users.
-    async fn make(&self, spec: &SandboxSpec, until: &Path, place: &mut Place) -> Result<Attached, String> {
+    async fn create(
+        &self,
+        spec: &SandboxSpec,
+        until: &Path,
+        state: &mut NetworkState,
+    ) -> Result<Attached, String> {
         let id = &spec.sandbox_id;
         let connected = spec.network == NetworkMode::Bridge;
         let published = connected && !spec.ports.is_empty();
         let filtered = self.planned(spec).is_filtered;
+        // A spare has no filter.
         let spare = if connected { self.allocate(id, !filtered)? } else { None };
-        let address = self.addresses().of(id);
+        let address = self.addresses().get(id);
         let record = Record {
             version: VERSION,
             boot_id: self.boot_id.clone(),
@@ -404,8 +396,9 @@ impl Networks {
             filtered,
             build: spec.build,
         };
+        // The record is written before the namespace exists, so that a restart finds what to remove.
         let dir = self.dir.join(id);
-        let files = Files::new(&dir, &self.program);
+        let forwarder = Forwarder::new(&dir, &self.program);
         let forwarding = address.filter(|_| published).map(|address| Forwarding {
             version: VERSION,
             from: self.hub.path.clone(),
@@ -413,21 +406,20 @@ impl Networks {
             listen: self.publish_address,
             ports: spec.published().map(|(port, host_port)| (host_port, port)).collect(),
             until: until.to_owned(),
-            process: files.process(),
+            process: forwarder.process(),
         });
-        let written = files.clone();
         let write = move || -> Result<(), FileFault> {
             fs::create_dir(&dir).map_err(FileFault::of("create", &dir))?;
             if let Some(forwarding) = forwarding {
-                written.write(&forwarding)?;
+                forwarder.write(&forwarding)?;
             }
-            write_record(&dir.join("network.json"), &record, Durability::UntilReboot)
+            write_record(&dir.join(RECORD_FILE), &record, Durability::UntilReboot)
         };
         blocking(write).await.map_err(|fault| format!("{fault}: {}", fault.source))?;
-        place.attached = true;
-        place.generation = Some(spec.generation);
+        state.attached = true;
+        state.generation = Some(spec.generation);
         self.proxied.clear_log(id);
-        place.was_linked = spare.is_some();
+        state.was_linked = spare.is_some();
         let links_now = self.has_spares && !filtered && spec.first_egress_plan().is_none();
         match (spare, self.planned(spec).namespace) {
             (Some(spare), Some(path)) => {
@@ -442,12 +434,13 @@ impl Networks {
                 self.set_up(spec, move |path| namespaces::create(&program, path, ids)).await?;
             }
             (None, Some(path)) if let Some(address) = address.filter(|_| links_now) => {
-                self.make_hub().await.map_err(|fault| with_causes(&fault))?;
+                self.ensure_hub().await.map_err(|fault| with_causes(&fault))?;
                 let created = self.create_linked(address, id, move || netns::name_own(&path)).await;
                 created.map_err(|fault| with_causes(&fault))?;
-                place.was_linked = true;
+                state.was_linked = true;
             }
             (None, Some(_)) => self.set_up(spec, netns::create).await?,
+            // The runtime creates the namespace, and `adopt` takes it over.
             (_, None) => {}
         }
         Ok(self.planned(spec))
@@ -483,9 +476,9 @@ impl Networks {
         const FAILURE: &str = "cannot connect the sandbox's network";
         let id = &spec.sandbox_id;
         let plan = self.first_plan(spec);
-        self.make_hub().await?;
-        let address = self.addresses().of(id);
-        let address = address.ok_or_else(|| NetworkFault::of(FAILURE)(io::ErrorKind::NotFound.into()))?;
+        self.ensure_hub().await?;
+        let address = self.addresses().get(id);
+        let address = address.ok_or_else(|| NetworkFault::wrap(FAILURE)(io::ErrorKind::NotFound.into()))?;
         let proxies_web = self.hub.proxies_web(spec.build);
         if let Some(plan) = &plan {
             self.prepare_egress(id, address, plan, proxies_web).await?;
@@ -499,17 +492,19 @@ impl Networks {
             hub.plug_in(&File::open(own)?, address, filter.as_ref(), &alias)
         })
         .await?;
-        self.proxied.filters.lock().extend(policy.map(|policy| (address, policy)));
+        if let Some(policy) = policy {
+            self.proxied.filters.lock().insert(address, policy);
+        }
         Ok(())
     }
 
-    async fn make_hub(&self) -> Result<(), NetworkFault> {
-        let mut there = self.hub_is_there.lock().await;
-        if !*there {
+    async fn ensure_hub(&self) -> Result<(), NetworkFault> {
+        let mut exists = self.hub_exists.lock().await;
+        if !*exists {
             self.open_firewall().await;
             let hub = self.hub.clone();
-            self.change_networks("cannot create the agent's network", move || hub.make()).await?;
-            *there = true;
+            self.change_networks("cannot create the agent's network", move || hub.create()).await?;
+            *exists = true;
         }
         Ok(())
     }
@@ -521,23 +516,23 @@ impl Networks {
         work: impl FnOnce() -> io::Result<T> + Send + 'static,
     ) -> Result<T, NetworkFault> {
         let _permit = self.permits.acquire().await.expect("the semaphore is never closed");
-        netns::on_a_thread(work).await.map_err(NetworkFault::of(what))
+        netns::on_a_thread(work).await.map_err(NetworkFault::wrap(what))
     }
 
     /// Removes a sandbox's network. Its record is removed last.
-    async fn clear(&self, id: &str, place: &mut Place) -> Result<(), NetworkFault> {
-        if let Some(supervisor) = place.supervisor.take() {
+    async fn clear(&self, id: &str, state: &mut NetworkState) -> Result<(), NetworkFault> {
+        if let Some(supervisor) = state.supervisor.take() {
             supervisor.stop().await;
         }
         let dir = self.dir.join(id);
         let own = netns::path(&self.names.of_sandbox(id));
-        let looked = dir.clone();
+        let checked_dir = dir.clone();
         let named = own.clone();
-        if blocking(move || looked.exists() || netns::is_named(&named)).await {
-            Files::new(&dir, &self.program).end().await?;
+        if blocking(move || checked_dir.exists() || netns::is_named(&named)).await {
+            Forwarder::new(&dir, &self.program).stop().await?;
             let hub = self.hub.path.clone();
-            let address = self.addresses().of(id);
-            let record = dir.join("network.json");
+            let address = self.addresses().get(id);
+            let record = dir.join(RECORD_FILE);
             if let Some(address) = address {
                 self.proxied.remove(id, address).await;
             }
@@ -561,8 +556,8 @@ impl Networks {
             blocking(move || files::remove(&dir)).await?;
         }
         self.addresses().release(id);
-        place.attached = false;
-        place.is_connected = false;
+        state.attached = false;
+        state.is_connected = false;
         Ok(())
     }
 }
@@ -570,11 +565,11 @@ impl Networks {
 async fn prepare_nat(data_dir: &Path, uplink: String, config: NetworkConfig) -> Result<Nat, NetworkFault> {
     let resolv_conf = data_dir.join(RESOLV_CONF);
     let prepared = netns::on_a_thread(move || prepare::nat(&resolv_conf, &uplink, config));
-    prepared.await.map_err(NetworkFault::of("cannot enable egress on this host (--network-nat)"))
+    prepared.await.map_err(NetworkFault::wrap("cannot enable egress on this host (--network-nat)"))
 }
 
 /// The sandboxes that have a directory here.
-fn ids(dir: &Path) -> Result<Vec<String>, FileFault> {
+fn sandbox_ids(dir: &Path) -> Result<Vec<String>, FileFault> {
     let mut ids = Vec::new();
     for entry in fs::read_dir(dir).map_err(FileFault::of("list", dir))? {
         match entry.map_err(FileFault::of("list", dir))?.file_name().into_string() {

@@ -29,21 +29,21 @@ pub(super) const INSIDE: &str = "eth0";
 const LOOPBACK: &str = "lo";
 
 /// Creates the bridge and its address, unless they exist.
-pub(super) fn make_bridge(gateway: Ipv4Addr, prefix: u8) -> io::Result<()> {
-    talk(async |kernel| {
+pub(super) fn create_bridge(gateway: Ipv4Addr, prefix: u8) -> io::Result<()> {
+    with_netlink(async |kernel| {
         up(&kernel, LOOPBACK).await?;
-        unless_there(kernel.link().add(LinkBridge::new(BRIDGE).up().build()).execute().await)?;
+        ignore_existing(kernel.link().add(LinkBridge::new(BRIDGE).up().build()).execute().await)?;
         let bridge = index(BRIDGE)?;
         // By default it takes the lowest MAC address of its ports, which changes when that sandbox is removed.
         let hardware = plan::hardware_address(gateway).to_vec();
         kernel.link().change(LinkUnspec::new_with_index(bridge).address(hardware).build()).execute().await?;
-        unless_there(kernel.address().add(bridge, gateway.into(), prefix).execute().await)
+        ignore_existing(kernel.address().add(bridge, gateway.into(), prefix).execute().await)
     })
 }
 
 /// Brings up an interface.
 pub(super) fn turn_on(name: &str) -> io::Result<()> {
-    talk(async |kernel| up(&kernel, name).await)
+    with_netlink(async |kernel| up(&kernel, name).await)
 }
 
 /// In a sandbox's namespace: creates its link, whose peer appears in `hub` as `outside`. Only the gateway is on-link,
@@ -56,16 +56,16 @@ pub(super) fn connect(
     gateway: Ipv4Addr,
     routes: &[Ipv4Net],
 ) -> io::Result<()> {
-    talk(async |kernel| {
+    with_netlink(async |kernel| {
         // A reused address gets the same MAC address, so the bridge's cached entry stays valid.
-        let inside = make_pair(&kernel, INSIDE, Some(address), hub, outside).await?;
+        let inside = create_pair(&kernel, INSIDE, Some(address), hub, outside).await?;
         configure(&kernel, inside, address, gateway, routes).await
     })
 }
 
 /// In a sandbox's namespace: restores the address and routes of [`connect`].
 pub(super) fn restore(address: Ipv4Addr, gateway: Ipv4Addr, routes: &[Ipv4Net]) -> io::Result<()> {
-    talk(async |kernel| configure(&kernel, index(INSIDE)?, address, gateway, routes).await)
+    with_netlink(async |kernel| configure(&kernel, index(INSIDE)?, address, gateway, routes).await)
 }
 
 async fn configure(
@@ -75,54 +75,60 @@ async fn configure(
     gateway: Ipv4Addr,
     routes: &[Ipv4Net],
 ) -> Result<(), Error> {
-    unless_there(kernel.address().add(inside, address.into(), 32).execute().await)?;
+    ignore_existing(kernel.address().add(inside, address.into(), 32).execute().await)?;
     let to = RouteMessageBuilder::<Ipv4Addr>::new().output_interface(inside);
     let near = to.clone().destination_prefix(gateway, 32).scope(RouteScope::Link).build();
-    unless_there(kernel.route().add(near).execute().await)?;
+    ignore_existing(kernel.route().add(near).execute().await)?;
     for network in routes {
         let route = to.clone().destination_prefix(network.network(), network.prefix_len());
-        unless_there(kernel.route().add(route.gateway(gateway).build()).execute().await)?;
+        ignore_existing(kernel.route().add(route.gateway(gateway).build()).execute().await)?;
     }
     Ok(())
 }
 
 /// In the bridge's namespace: creates the link to the host's network. Its peer is named `outside`, and will have the
-/// address `machine`.
-pub(super) fn make_uplink(network: &File, outside: &str, machine: Ipv4Addr) -> io::Result<()> {
-    talk(async |kernel| {
+/// address `host_address`.
+pub(super) fn create_uplink(network: &File, outside: &str, host_address: Ipv4Addr) -> io::Result<()> {
+    with_netlink(async |kernel| {
         let inside = match index(UPLINK) {
-            Err(error) if is(&error, nix::Error::ENODEV) => {
-                make_pair(&kernel, UPLINK, None, network, outside).await?
+            Err(error) if has_errno(&error, nix::Error::ENODEV) => {
+                create_pair(&kernel, UPLINK, None, network, outside).await?
             }
             inside => inside?,
         };
         let to = RouteMessageBuilder::<Ipv4Addr>::new().output_interface(inside);
-        let near = to.clone().destination_prefix(machine, 32).scope(RouteScope::Link).build();
+        let near = to.clone().destination_prefix(host_address, 32).scope(RouteScope::Link).build();
         kernel.route().add(near).replace().execute().await?;
-        kernel.route().add(to.gateway(machine).build()).replace().execute().await
+        kernel.route().add(to.gateway(host_address).build()).replace().execute().await
     })
 }
 
 /// In the host's network: configures the uplink's peer and the route to the sandboxes.
 pub(super) fn route_back(
     uplink: &str,
-    machine: Ipv4Addr,
+    host_address: Ipv4Addr,
     subnet: Ipv4Net,
     gateway: Ipv4Addr,
 ) -> io::Result<()> {
-    talk(async |kernel| {
+    with_netlink(async |kernel| {
         up(&kernel, uplink).await?;
         let link = index(uplink)?;
-        unless_there(kernel.address().add(link, machine.into(), 32).execute().await)?;
+        ignore_existing(kernel.address().add(link, host_address.into(), 32).execute().await)?;
         let to = RouteMessageBuilder::<Ipv4Addr>::new().output_interface(link);
         let back = to.destination_prefix(subnet.network(), subnet.prefix_len()).gateway(gateway).onlink();
         kernel.route().add(back.build()).replace().execute().await
     })
 }
 
-/// The routes of this thread's network with their interface names, except those through excluded interfaces.
-pub(super) fn routes_except(is_excluded: impl Fn(&str) -> bool) -> io::Result<Vec<(Ipv4Net, String)>> {
-    talk(async |kernel| {
+pub(super) struct Route {
+    pub destination: Ipv4Net,
+    pub interface: String,
+}
+
+/// The routes of this thread's network, except those through excluded interfaces.
+pub(super) fn routes_except(is_excluded: impl Fn(&str) -> bool) -> io::Result<Vec<Route>> {
+    with_netlink(async |kernel| {
+        // A route has only the index of its interface.
         let mut names = BTreeMap::new();
         let mut links = Box::pin(kernel.link().get().execute());
         while let Some(link) = links.try_next().await? {
@@ -137,18 +143,18 @@ pub(super) fn routes_except(is_excluded: impl Fn(&str) -> bool) -> io::Result<Ve
         let mut routes = Box::pin(kernel.route().get(all).execute());
         while let Some(route) = routes.try_next().await? {
             let mut destination = Ipv4Addr::UNSPECIFIED;
-            let mut by = "";
+            let mut interface = "";
             for attribute in &route.attributes {
                 match attribute {
                     RouteAttribute::Destination(RouteAddress::Inet(address)) => destination = *address,
-                    RouteAttribute::Oif(link) => by = names.get(link).map_or("", String::as_str),
+                    RouteAttribute::Oif(link) => interface = names.get(link).map_or("", String::as_str),
                     _ => {}
                 }
             }
-            if !is_excluded(by)
+            if !is_excluded(interface)
                 && let Ok(network) = Ipv4Net::new(destination, route.header.destination_prefix_length)
             {
-                found.push((network, by.to_owned()));
+                found.push(Route { destination: network, interface: interface.to_owned() });
             }
         }
         Ok(found)
@@ -158,7 +164,7 @@ pub(super) fn routes_except(is_excluded: impl Fn(&str) -> bool) -> io::Result<Ve
 /// In the bridge's namespace: attaches a link as an isolated port, which reaches the bridge but no other port.
 /// `ip link` shows `alias` next to it.
 pub(super) fn plug_in(name: &str, alias: &str) -> io::Result<()> {
-    talk(async |kernel| {
+    with_netlink(async |kernel| {
         let bridge = index(BRIDGE)?;
         let port = index(name)?;
         let plugged = LinkUnspec::new_with_index(port).alias(alias).controller(bridge).build();
@@ -170,9 +176,9 @@ pub(super) fn plug_in(name: &str, alias: &str) -> io::Result<()> {
 
 /// Removes both ends of a link in this thread's network. Returns whether it existed.
 pub(super) fn remove(name: &str) -> io::Result<bool> {
-    talk(async |kernel| {
+    with_netlink(async |kernel| {
         match kernel.link().del_with_message(LinkUnspec::new_with_name(name).build()).execute().await {
-            Err(error) if is(&error, nix::Error::ENODEV) => Ok(false),
+            Err(error) if has_errno(&error, nix::Error::ENODEV) => Ok(false),
             removed => removed.map(|()| true),
         }
     })
@@ -185,7 +191,7 @@ pub(super) fn exists(name: &str) -> bool {
 
 /// The IPv4 addresses of this thread's network.
 pub(super) fn addresses() -> io::Result<Vec<Ipv4Addr>> {
-    let all: Vec<_> = talk(async |kernel| kernel.address().get().execute().try_collect().await)?;
+    let all: Vec<_> = with_netlink(async |kernel| kernel.address().get().execute().try_collect().await)?;
     let local = |attribute| match attribute {
         AddressAttribute::Local(IpAddr::V4(address)) => Some(address),
         _ => None,
@@ -200,7 +206,7 @@ pub(super) fn names() -> io::Result<Vec<String>> {
 }
 
 /// Runs `work` with a netlink connection, on a runtime local to this thread.
-fn talk<T>(work: impl AsyncFnOnce(Handle) -> Result<T, Error>) -> io::Result<T> {
+fn with_netlink<T>(work: impl AsyncFnOnce(Handle) -> Result<T, Error>) -> io::Result<T> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_io().build()?;
     runtime.block_on(async {
         let (connection, handle, _) = rtnetlink::new_connection()?;
@@ -215,7 +221,7 @@ fn talk<T>(work: impl AsyncFnOnce(Handle) -> Result<T, Error>) -> io::Result<T> 
 
 /// Creates a veth pair between this thread's network and another. Returns the index of the local end, which is up.
 /// Its MAC address is derived from `address`, or else random.
-async fn make_pair(
+async fn create_pair(
     kernel: &Handle,
     here: &str,
     address: Option<Ipv4Addr>,
@@ -249,13 +255,13 @@ fn index(name: &str) -> Result<u32, Error> {
     })
 }
 
-fn unless_there(result: Result<(), Error>) -> Result<(), Error> {
+fn ignore_existing(result: Result<(), Error>) -> Result<(), Error> {
     match result {
-        Err(error) if is(&error, nix::Error::EEXIST) => Ok(()),
+        Err(error) if has_errno(&error, nix::Error::EEXIST) => Ok(()),
         result => result,
     }
 }
 
-fn is(error: &Error, errno: nix::Error) -> bool {
+fn has_errno(error: &Error, errno: nix::Error) -> bool {
     matches!(error, Error::NetlinkError(message) if message.raw_code() == -(errno as i32))
 }

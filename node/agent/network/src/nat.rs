@@ -6,9 +6,9 @@ use std::net::Ipv4Addr;
 use std::process::{Command, Stdio};
 
 use ipnet::Ipv4Net;
-use sandkeeper_agent_base::files::find_program;
 use sandkeeper_agent_base::userns::is_rootless;
 use sandkeeper_egress::{PRIVATE_NETWORKS, UpstreamProxy};
+use sandkeeper_system::programs;
 
 use super::firewall::{Blockage, Firewall};
 
@@ -151,7 +151,7 @@ impl Nat {
     }
 
     /// In the host's network: whether the rules exist. A firewall reload removes them.
-    pub(super) fn is_there(uplink: &str) -> io::Result<bool> {
+    pub(super) fn is_installed(uplink: &str) -> io::Result<bool> {
         exists(&table(uplink))
     }
 
@@ -199,12 +199,13 @@ pub(super) fn check() -> io::Result<()> {
 
 /// Runs an nft script atomically in the calling thread's network.
 pub(super) fn nft(script: &str) -> io::Result<()> {
-    let started = Command::new(find_program("nft").filter(|_| is_rootless()).unwrap_or_else(|| "nft".into()))
-        .args(["-f", "-"])
-        .stdin(Stdio::piped())
-        .stdout(Stdio::null())
-        .stderr(Stdio::piped())
-        .spawn();
+    let started =
+        Command::new(programs::find("nft").filter(|_| is_rootless()).unwrap_or_else(|| "nft".into()))
+            .args(["-f", "-"])
+            .stdin(Stdio::piped())
+            .stdout(Stdio::null())
+            .stderr(Stdio::piped())
+            .spawn();
     let mut child = started.map_err(|error| match error.kind() {
         io::ErrorKind::NotFound => io::Error::new(
             error.kind(),

@@ -10,21 +10,22 @@ use std::process::{Command, Stdio};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use procfs::process::all_processes;
-use sandkeeper_agent_base::files::{self, find_program};
+use sandkeeper_agent_base::files;
 use sandkeeper_agent_base::netns;
+use sandkeeper_system::programs;
 
 use super::links::{self, UPLINK};
 
 const TUN: &str = "/dev/net/tun";
 /// By default, pasta forwards ports both ways, and lets the gateway's address stand for the host's loopback.
-const CLOSED: &str = "--no-map-gw --tcp-ports none --udp-ports none --tcp-ns none --udp-ns none";
-const LINK: &str =
+const CLOSED_OPTIONS: &str = "--no-map-gw --tcp-ports none --udp-ports none --tcp-ns none --udp-ns none";
+const LINK_OPTIONS: &str =
     "--ipv4-only --config-net --no-dhcp --mtu 1500 --address 169.254.2.2 --netmask 30 --gateway 169.254.2.1";
 
 /// Finds the program, and checks that it can work. The error says what to do.
 pub(super) fn check() -> io::Result<PathBuf> {
     let missing = "without root, egress needs pasta; install it (Debian: apt-get install passt)";
-    let program = find_program("pasta").ok_or_else(|| io::Error::other(missing))?;
+    let program = programs::find("pasta").ok_or_else(|| io::Error::other(missing))?;
     let closed = |error| io::Error::other(format!("pasta needs {TUN}: {error}; run `sudo chmod 666 {TUN}`"));
     File::options().read(true).write(true).open(TUN).map_err(closed)?;
     Ok(program)
@@ -37,13 +38,13 @@ pub(super) fn start(hub: &Path) -> io::Result<()> {
         return Ok(());
     }
     stop(hub)?;
-    if !links::routes_except(|name| name == UPLINK)?.iter().any(|(route, _)| route.prefix_len() == 0) {
+    if !links::routes_except(|name| name == UPLINK)?.iter().any(|route| route.destination.prefix_len() == 0) {
         tracing::warn!("sandboxes have no egress until this host has a default route");
         return Ok(());
     }
     let log = hub.with_extension("log");
     let mut command = Command::new(check()?);
-    command.arg0(process_name(hub)).args(CLOSED.split(' ')).args(LINK.split(' '));
+    command.arg0(process_name(hub)).args(CLOSED_OPTIONS.split(' ')).args(LINK_OPTIONS.split(' '));
     command.args(["--quiet", "--runas", "0", "--ns-ifname", UPLINK]);
     // Its AppArmor profile forbids the data directory, so it gets the namespace as a descriptor from /proc.
     command.args(["--no-netns-quit", "--netns", "/proc/self/fd/0"]);

@@ -32,7 +32,7 @@ pub(super) fn gateway(subnet: Ipv4Net) -> Ipv4Addr {
 }
 
 /// The host's address for egress: the last in the subnet.
-pub(super) fn machine(subnet: Ipv4Net) -> Ipv4Addr {
+pub(super) fn host_address(subnet: Ipv4Net) -> Ipv4Addr {
     Ipv4Addr::from_bits(subnet.broadcast().to_bits() - 1)
 }
 
@@ -103,12 +103,12 @@ impl Addresses {
         Self { subnet, by_sandbox: BTreeMap::new(), taken: BTreeSet::new(), last: gateway(subnet) }
     }
 
-    pub(super) fn of(&self, sandbox_id: &str) -> Option<Ipv4Addr> {
+    pub(super) fn get(&self, sandbox_id: &str) -> Option<Ipv4Addr> {
         self.by_sandbox.get(sandbox_id).copied()
     }
 
     /// Records a sandbox's existing address, which may be in another subnet.
-    pub(super) fn note(&mut self, sandbox_id: &str, address: Ipv4Addr) {
+    pub(super) fn insert(&mut self, sandbox_id: &str, address: Ipv4Addr) {
         self.release(sandbox_id);
         self.by_sandbox.insert(sandbox_id.to_owned(), address);
         self.taken.insert(address);
@@ -122,13 +122,13 @@ impl Addresses {
 
     /// Allocates the next free address, round robin. A released one is not reused at once, because peers may still send
     /// to it. `Err`: a message for users that none is free.
-    pub(super) fn take(&mut self, sandbox_id: &str) -> Result<Ipv4Addr, String> {
+    pub(super) fn allocate(&mut self, sandbox_id: &str) -> Result<Ipv4Addr, String> {
         let first = gateway(self.subnet).to_bits() + 1;
-        let end = machine(self.subnet).to_bits();
-        let most = BRIDGE_PORTS.min((end - first) as usize);
-        if self.taken.len() >= most {
+        let end = host_address(self.subnet).to_bits();
+        let capacity = BRIDGE_PORTS.min((end - first) as usize);
+        if self.taken.len() >= capacity {
             return Err(format!(
-                "all {most} sandbox addresses of this agent are in use (subnet {}); terminate some \
+                "all {capacity} sandbox addresses of this agent are in use (subnet {}); terminate some \
                  sandboxes, or set a larger --network-subnet (limit {BRIDGE_PORTS} addresses)",
                 self.subnet
             ));
@@ -139,7 +139,7 @@ impl Addresses {
             .map(Ipv4Addr::from_bits)
             .find(|address| !self.taken.contains(address))
             .ok_or_else(|| format!("subnet {} has no free address", self.subnet))?;
-        self.note(sandbox_id, address);
+        self.insert(sandbox_id, address);
         self.last = address;
         Ok(address)
     }
@@ -162,36 +162,41 @@ mod tests {
     #[test]
     fn addresses_rotate_until_the_subnet_is_exhausted() {
         let mut addresses = addresses("10.1.2.0/29");
-        let given: Vec<_> = (3..7).map(|id| addresses.take(&id.to_string()).unwrap().octets()[3]).collect();
+        let given: Vec<_> =
+            (3..7).map(|id| addresses.allocate(&id.to_string()).unwrap().octets()[3]).collect();
         assert_eq!(given, [2, 3, 4, 5]);
-        let refusal = addresses.take("one more").unwrap_err();
+        let refusal = addresses.allocate("one more").unwrap_err();
         assert!(
             refusal.contains("all 4 sandbox addresses") && refusal.contains("--network-subnet"),
             "{refusal}"
         );
         addresses.release("3");
         addresses.release("6");
-        assert_eq!(addresses.take("a").unwrap(), Ipv4Addr::new(10, 1, 2, 2));
+        assert_eq!(addresses.allocate("a").unwrap(), Ipv4Addr::new(10, 1, 2, 2));
         addresses.release("a");
-        assert_eq!(addresses.take("b").unwrap(), Ipv4Addr::new(10, 1, 2, 5), "not the one just given back");
+        assert_eq!(
+            addresses.allocate("b").unwrap(),
+            Ipv4Addr::new(10, 1, 2, 5),
+            "not the one just given back"
+        );
     }
 
     #[test]
     fn addresses_are_limited_by_the_bridge_ports() {
         let mut addresses = addresses("10.0.0.0/8");
         for id in 0..BRIDGE_PORTS {
-            addresses.take(&id.to_string()).unwrap();
+            addresses.allocate(&id.to_string()).unwrap();
         }
-        assert!(addresses.take("one more").unwrap_err().contains("all 1023 sandbox addresses"));
+        assert!(addresses.allocate("one more").unwrap_err().contains("all 1023 sandbox addresses"));
     }
 
     #[test]
     fn a_recovered_sandbox_keeps_its_address_and_link_name() {
         let mut addresses = addresses("10.1.2.0/29");
-        addresses.note("old", Ipv4Addr::new(10, 1, 2, 2));
-        addresses.note("older", Ipv4Addr::new(192, 168, 0, 2));
-        assert_eq!(addresses.take("new").unwrap(), Ipv4Addr::new(10, 1, 2, 3));
-        assert_eq!(addresses.of("old"), Some(Ipv4Addr::new(10, 1, 2, 2)));
+        addresses.insert("old", Ipv4Addr::new(10, 1, 2, 2));
+        addresses.insert("older", Ipv4Addr::new(192, 168, 0, 2));
+        assert_eq!(addresses.allocate("new").unwrap(), Ipv4Addr::new(10, 1, 2, 3));
+        assert_eq!(addresses.get("old"), Some(Ipv4Addr::new(10, 1, 2, 2)));
         assert_eq!(link_name(Ipv4Addr::new(255, 1, 2, 3)), "sbff010203");
     }
 

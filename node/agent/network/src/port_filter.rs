@@ -22,17 +22,17 @@ use super::plan;
 /// The table that has the egress rules of all sandboxes.
 const TABLE: &str = "ip sandkeeper_egress";
 /// The most new connections and DNS queries a second that the proxy gets from one sandbox.
-const RATE: u32 = 1_000;
+const MAX_PER_SECOND: u32 = 1_000;
 
 /// Moves an incoming TCP segment out of the receive window. The sandbox then discards its data, and sends an
 /// acknowledgement. `None`: the kernel forbids rewriting packets, as some do in a user namespace.
-static INVALIDATE: LazyLock<Option<&str>> = LazyLock::new(|| {
+static INVALIDATE_RULE: LazyLock<Option<&str>> = LazyLock::new(|| {
     let rule = "oifname \"bridge\" tcp flags & rst == 0 tcp sequence set 0";
     is_supported(rule).then_some(rule)
 });
 
 /// Hands a SYN to the proxy, which connects to the server first. `None`: this host does not support that.
-static HOLD: LazyLock<Option<String>> = LazyLock::new(|| {
+static HOLD_RULE: LazyLock<Option<String>> = LazyLock::new(|| {
     let rule = format!("log group {SYN_LOG_GROUP} drop");
     let works = can_hold_handshakes() && is_supported(&rule);
     if !works {
@@ -152,7 +152,7 @@ fn rules(link: &str, address: Ipv4Addr, policy: &Policy) -> String {
             }
         }
     }
-    let refusals = INVALIDATE.into_iter().chain([
+    let refusals = INVALIDATE_RULE.into_iter().chain([
         // Dropping incoming TCP would leave the reader waiting. Its acknowledgement is answered with the reset.
         "oifname \"bridge\" meta l4proto tcp accept",
         // A reset ends a connection at once. An ICMP message does not, if it arrives while the sender holds its socket.
@@ -184,8 +184,9 @@ fn redirection(address: Ipv4Addr, gateway: Ipv4Addr, nat: &Nat, policy: &Policy)
     let direct = list(&Ipv4Net::aggregate(&[&PRIVATE_NETWORKS[..], &nat.allow].concat()));
     let only_web = (!policy.needs_proxy()).then(|| format!("add element {TABLE} only_web {{ {address} }}\n"));
     // All sandboxes share the queues of the listeners.
-    let limit =
-        format!("update @rates {{ ip saddr limit rate over {RATE}/second burst {RATE} packets }} drop");
+    let limit = format!(
+        "update @rates {{ ip saddr limit rate over {MAX_PER_SECOND}/second burst {MAX_PER_SECOND} packets }} drop"
+    );
     let tcp = format!("{from} ip daddr != {gateway} meta l4proto tcp");
     let mut redirects = vec![format!(
         "{from} ip daddr {{ {servers} }} meta l4proto {{ tcp, udp }} th dport 53 redirect to :{DNS_PORT}"
@@ -194,7 +195,7 @@ fn redirection(address: Ipv4Addr, gateway: Ipv4Addr, nat: &Nat, policy: &Policy)
         format!("ip saddr @only_web ip daddr {{ {direct} }} accept"),
         "ip saddr @only_web tcp dport != { 80, 443 } accept".to_owned(),
     ]);
-    if let Some(hold) = &*HOLD {
+    if let Some(hold) = &*HOLD_RULE {
         redirects
             .extend([&limit, hold].map(|action| format!("{tcp} tcp flags & (syn | ack) == syn {action}")));
     }

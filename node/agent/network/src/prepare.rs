@@ -6,6 +6,7 @@ use std::path::Path;
 use ipnet::Ipv4Net;
 use sandkeeper_agent_base::userns::is_rootless;
 use sandkeeper_agent_base::{files, netns};
+use sandkeeper_system::programs;
 
 use super::dns::name_servers;
 use super::nat::{self, Nat};
@@ -19,9 +20,7 @@ pub fn check_egress(config: &NetworkConfig) -> io::Result<()> {
         return check_subnet(config.subnet, plan::is_uplink);
     }
     pasta::check()?;
-    files::find_program("nft")
-        .map(drop)
-        .ok_or_else(|| io::Error::other("nft is not installed; install nftables"))
+    programs::find("nft").map(drop).ok_or_else(|| io::Error::other("nft is not installed; install nftables"))
 }
 
 /// Checks the host, and writes the sandboxes' resolv.conf. May move the calling thread into another network.

@@ -31,12 +31,15 @@ impl Networks {
 
     /// Creates spares until there are enough. If that fails, the next sandbox creates its own network and gets the error.
     pub async fn replenish(&self) {
-        let Ok(_alone) = self.replenishing.try_lock() else { return };
+        let Ok(_lock) = self.replenishing.try_lock() else { return };
         while self.spares.lock().len() < SPARES && self.addresses().has_plenty() {
             let holder = format!(".spare-{}", uuid::Uuid::new_v4());
-            let Ok(address) = self.addresses().take(&holder) else { return };
+            let Ok(address) = self.addresses().allocate(&holder) else { return };
             let created = self.create_linked(address, "prepared", || Ok(()));
-            let Ok(namespace) = created.await else { return self.addresses().release(&holder) };
+            let Ok(namespace) = created.await else {
+                self.addresses().release(&holder);
+                return;
+            };
             self.spares.lock().push(Spare { namespace, holder });
         }
     }
@@ -65,13 +68,13 @@ impl Networks {
     pub(super) fn allocate(&self, id: &str, takes_spare: bool) -> Result<Option<Spare>, String> {
         let mut addresses = self.addresses();
         // The last addresses must be available to every kind of sandbox.
-        let spare = (takes_spare || !addresses.has_plenty()).then(|| self.spares.lock().pop()).flatten();
-        let Some((address, spare)) = spare.and_then(|spare| Some((addresses.of(&spare.holder)?, spare)))
+        let spare = if takes_spare || !addresses.has_plenty() { self.spares.lock().pop() } else { None };
+        let Some((address, spare)) = spare.and_then(|spare| Some((addresses.get(&spare.holder)?, spare)))
         else {
-            return addresses.take(id).map(|_| None);
+            return addresses.allocate(id).map(|_| None);
         };
         addresses.release(&spare.holder);
-        addresses.note(id, address);
+        addresses.insert(id, address);
         Ok(takes_spare.then_some(spare))
     }
 }

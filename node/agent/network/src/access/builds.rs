@@ -56,7 +56,7 @@ impl Networks {
 
     /// Gives a sandbox its address and routes again. gVisor moves them into its own network stack, and never back.
     pub async fn restore_address(&self, spec: &SandboxSpec) -> Result<(), NetworkFault> {
-        let Some(address) = self.addresses().of(&spec.sandbox_id) else { return Ok(()) };
+        let Some(address) = self.addresses().get(&spec.sandbox_id) else { return Ok(()) };
         let own = netns::path(&self.names.of_sandbox(&spec.sandbox_id));
         let gateway = plan::gateway(self.hub.subnet);
         let routes = self.hub.routes();

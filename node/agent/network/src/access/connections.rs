@@ -68,7 +68,7 @@ impl Networks {
             let hub = self.hub.path.clone();
             *snapshot = Snapshot { taken, ..netns::on_a_thread(move || Snapshot::read(&hub)).await? };
         }
-        let address = self.addresses().of(&sandbox.sandbox_id);
+        let address = self.addresses().get(&sandbox.sandbox_id);
         let mut found = BTreeSet::<Connection>::new();
         for (port, host_port) in sandbox.published() {
             let forwarded =

@@ -18,7 +18,7 @@ impl Networks {
             return TcpStream::connect((Ipv4Addr::LOCALHOST, port)).await;
         }
         let sandbox_id = &sandbox.sandbox_id;
-        let address = self.addresses().of(sandbox_id);
+        let address = self.addresses().get(sandbox_id);
         let own = netns::path(&self.names.of_sandbox(sandbox_id));
         // Dial from the bridge, as published ports do. A sandbox without an address is dialled from inside.
         let (from, address) = match address {

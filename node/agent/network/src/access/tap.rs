@@ -54,7 +54,7 @@ impl Networks {
         if spec.network != NetworkMode::Bridge {
             return Ok(None);
         }
-        let address = self.addresses().of(&spec.sandbox_id).filter(|_| self.planned(spec).is_filtered);
+        let address = self.addresses().get(&spec.sandbox_id).filter(|_| self.planned(spec).is_filtered);
         let address = address.ok_or("cannot connect the virtual machine: it has no filtered network")?;
         let own = netns::path(&self.names.of_sandbox(&spec.sandbox_id));
         let added = self.change_networks("cannot create the virtual machine's tap device", move || {

@@ -29,7 +29,7 @@ use sandkeeper_agent_shared_shim as shared_shim;
 pub(crate) const STAGE: &str = "shim-dns";
 /// The most queries and connections in progress, of all sandboxes and of one. Further ones are dropped.
 const MAX_PENDING: usize = 400;
-const MAX_PENDING_OF_ONE: usize = 100;
+const MAX_PENDING_PER_SANDBOX: usize = 100;
 /// The largest message over UDP.
 const MAX_BYTES: usize = 4_096;
 /// How long one name server may take. A sandbox's C library waits 5 s.
@@ -105,7 +105,7 @@ impl Pending {
             }
         }
         let count = self.by_sandbox.get(&sandbox).copied().unwrap_or_default();
-        if self.tasks.len() < MAX_PENDING && count < MAX_PENDING_OF_ONE {
+        if self.tasks.len() < MAX_PENDING && count < MAX_PENDING_PER_SANDBOX {
             self.by_sandbox.insert(sandbox, count + 1);
             self.tasks.spawn(async move {
                 work.await;

@@ -25,8 +25,8 @@ use sandkeeper_egress::{Log, UpstreamProxy};
 use sandkeeper_proto::v1;
 use tokio::time::{sleep, timeout};
 
-use self::protocol::{Reach, Request, Response, Sandbox, Sandboxes, Settings};
-pub use self::refusals::Refusals;
+use self::protocol::{Reach, Reply, Request, Response, Sandbox, Sandboxes, Settings};
+pub use self::refusals::{RefusalBatch, Refusals};
 use super::hub::Hub;
 use sandkeeper_agent_shared_shim::{EGRESS, SharedShim, is_gone, message};
 
@@ -100,7 +100,7 @@ impl Proxies {
         self.ids.insert(address, id.to_owned());
         self.plans.insert(address, (*plan.whole).clone());
         let sandbox = Sandbox { plan: self.plan(address), ..Sandbox::default() };
-        self.ask_all(&Request::Set, &Sandboxes::one(address, sandbox)).await;
+        self.broadcast(&Request::Set, &Sandboxes::one(address, sandbox)).await;
         self.ensure_current().await
     }
 
@@ -124,9 +124,10 @@ impl Proxies {
         if self.plans.is_empty() && (self.running.is_empty() || !self.has_hub) {
             return Ok(());
         }
-        let (logs, _) = self.ask_all(&Request::Ping, &Sandboxes::default()).await;
+        let logs = self.broadcast(&Request::Ping, &Sandboxes::default()).await.sandboxes;
+        // Retired proxies return their logs, which the current one takes over.
         if let Some(current) = self.current.filter(|_| !logs.all.is_empty()) {
-            self.ask(current, &Request::Set, &logs, Vec::new()).await?;
+            self.request(current, &Request::Set, &logs, Vec::new()).await?;
         }
         self.ensure_current().await
     }
@@ -140,8 +141,11 @@ impl Proxies {
 
     async fn read_log(&mut self, request: &Request) -> Option<v1::EgressLog> {
         let merged = Log::default();
-        let (mut found, _) = self.ask_all(request, &Sandboxes::default()).await;
-        found.all.pop_first()?.1.logs.into_iter().for_each(|log| merged.merge(log));
+        let mut reply = self.broadcast(request, &Sandboxes::default()).await;
+        let (_, sandbox) = reply.sandboxes.all.pop_first()?;
+        for log in sandbox.logs {
+            merged.merge(log);
+        }
         Some(merged.read())
     }
 
@@ -154,8 +158,8 @@ impl Proxies {
             upstream: nat.proxy.as_ref().map(UpstreamProxy::to_url),
         };
         let (process, _) = self.shim.start().await?;
-        let (mut sandboxes, listeners) =
-            self.ask_all(&Request::Retire(reach.clone()), &Sandboxes::default()).await;
+        let Reply { mut sandboxes, listeners } =
+            self.broadcast(&Request::Retire(reach.clone()), &Sandboxes::default()).await;
         self.running.push(process);
         for (address, plan) in &self.plans {
             sandboxes.all.entry((*address).into()).or_default().plan = Some(plan.clone());
@@ -166,37 +170,36 @@ impl Proxies {
             .filter_map(|(address, sandbox)| Some(((*address).into(), sandbox.plan.clone()?)))
             .collect();
         let settings = Settings { hub: self.hub.path.clone(), name_servers: nat.dns, reach };
-        self.ask(process, &Request::Start(settings), &sandboxes, listeners).await?;
+        self.request(process, &Request::Start(settings), &sandboxes, listeners).await?;
         self.current = Some(process);
         Ok(())
     }
 
-    /// Merges the responses. The newest proxy's counts, but logs add up.
-    async fn ask_all(&mut self, request: &Request, sandboxes: &Sandboxes) -> (Sandboxes, Vec<OwnedFd>) {
-        let mut merged = Sandboxes::default();
-        let mut listeners = Vec::new();
+    /// Sends a request to every proxy, and merges the replies. That of the newest proxy wins, but logs add up.
+    async fn broadcast(&mut self, request: &Request, sandboxes: &Sandboxes) -> Reply {
+        let mut merged = Reply::default();
         for process in self.running.clone() {
-            let Ok((found, files)) = self.ask(process, request, sandboxes, Vec::new()).await else {
-                continue;
-            };
-            for (address, mut sandbox) in found.all {
-                sandbox.logs.extend(merged.all.remove(&address).into_iter().flat_map(|earlier| earlier.logs));
-                merged.all.insert(address, sandbox);
+            let Ok(reply) = self.request(process, request, sandboxes, Vec::new()).await else { continue };
+            for (address, mut sandbox) in reply.sandboxes.all {
+                if let Some(earlier) = merged.sandboxes.all.remove(&address) {
+                    sandbox.logs.extend(earlier.logs);
+                }
+                merged.sandboxes.all.insert(address, sandbox);
             }
-            listeners = files;
+            merged.listeners = reply.listeners;
         }
-        (merged, listeners)
+        merged
     }
 
     /// After an error, the proxy is dead.
-    async fn ask(
+    async fn request(
         &mut self,
         process: ShimProcess,
         request: &Request,
         sandboxes: &Sandboxes,
         files: Vec<OwnedFd>,
-    ) -> io::Result<(Sandboxes, Vec<OwnedFd>)> {
-        let asked = async {
+    ) -> io::Result<Reply> {
+        let exchange = async {
             let mut socket = self.shim.connect_to(process).await?;
             message::send(&mut socket, request, sandboxes, files).await?;
             let (response, mut sandboxes, files): (Response, Sandboxes, _) =
@@ -213,13 +216,14 @@ impl Proxies {
                     self.refusals.add(id, refused.entries);
                 }
             }
-            io::Result::Ok((sandboxes, files))
+            io::Result::Ok(Reply { sandboxes, listeners: files })
         };
-        let result = timeout(TIMEOUT, Box::pin(asked)).await.unwrap_or_else(|elapsed| Err(elapsed.into()));
+        let result = timeout(TIMEOUT, Box::pin(exchange)).await.unwrap_or_else(|elapsed| Err(elapsed.into()));
         if let Err(error) = &result {
             if !is_gone(error) || self.current == Some(process) {
                 tracing::warn!(process.pid, %error, "stopping an egress proxy, which ends its connections");
             }
+            // A proxy that has missed a change would go on under the old rules.
             self.kill(process).await;
         }
         result
@@ -228,7 +232,9 @@ impl Proxies {
     async fn kill(&mut self, process: ShimProcess) {
         blocking(move || process.signal(Signal::SIGKILL)).await;
         self.running.retain(|other| *other != process);
-        self.current.take_if(|current| *current == process);
+        if self.current == Some(process) {
+            self.current = None;
+        }
         // It relays nothing more, but its successor needs the ports.
         let dead = async {
             while self.shim.connect_to(process).await.is_ok() {

@@ -3,6 +3,7 @@
 //! An agent also sends these to the proxies of earlier releases, so all but `Start` must stay compatible.
 
 use std::net::Ipv4Addr;
+use std::os::fd::OwnedFd;
 use std::path::PathBuf;
 
 use ipnet::Ipv4Net;
@@ -27,6 +28,14 @@ pub(super) enum Request {
 
 /// The decisions since the last response (protocol, outcome and count), or an error.
 pub(super) type Response = Result<Vec<((i32, i32), u64)>, String>;
+
+/// What comes with a [`Response`].
+#[derive(Default)]
+pub(super) struct Reply {
+    pub(super) sandboxes: Sandboxes,
+    /// Only a proxy that retires returns them.
+    pub(super) listeners: Vec<OwnedFd>,
+}
 
 #[derive(Clone, Serialize, Deserialize)]
 pub(super) struct Settings {

@@ -17,6 +17,14 @@ pub struct Refusals {
     urgent: Arc<Notify>,
 }
 
+/// The refusals of one heartbeat.
+#[derive(Debug)]
+pub struct RefusalBatch {
+    pub refusals: Vec<v1::EgressRefusal>,
+    /// How many the full queue has dropped since the previous batch.
+    pub dropped: u64,
+}
+
 #[derive(Debug, Default)]
 struct Queue {
     waiting: VecDeque<v1::EgressRefusal>,
@@ -28,7 +36,9 @@ impl Refusals {
         let Queue { waiting, dropped } = &mut *self.queue.lock();
         let refusal = |entry| v1::EgressRefusal { sandbox_id: sandbox_id.to_owned(), entry: Some(entry) };
         waiting.extend(entries.into_iter().map(refusal));
-        *dropped += waiting.drain(..waiting.len().saturating_sub(MAX_WAITING)).count() as u64;
+        let excess = waiting.len().saturating_sub(MAX_WAITING);
+        waiting.drain(..excess);
+        *dropped += excess as u64;
     }
 
     /// Asks for a heartbeat now if a sandbox that ends has refusals. Control nodes are about to forget its name.
@@ -43,10 +53,17 @@ impl Refusals {
         self.urgent.notified().await;
     }
 
-    /// Removes those of one heartbeat. Also returns how many were dropped since the last call.
-    pub fn take(&self) -> (Vec<v1::EgressRefusal>, u64) {
+    /// Removes as many of the oldest refusals as one heartbeat holds.
+    pub fn take_batch(&self) -> RefusalBatch {
         let Queue { waiting, dropped } = &mut *self.queue.lock();
-        (waiting.drain(..waiting.len().min(MAX_IN_HEARTBEAT)).collect(), std::mem::take(dropped))
+        let refusals = waiting.drain(..waiting.len().min(MAX_IN_HEARTBEAT)).collect();
+        RefusalBatch { refusals, dropped: std::mem::take(dropped) }
+    }
+
+    /// The fields of [`Self::take_batch`].
+    pub fn take(&self) -> (Vec<v1::EgressRefusal>, u64) {
+        let RefusalBatch { refusals, dropped } = self.take_batch();
+        (refusals, dropped)
     }
 }
 

@@ -16,16 +16,16 @@ use tokio::net::UnixStream;
 use tokio::runtime::Handle;
 use tokio::time::{Instant, timeout};
 
-use super::protocol::{Answer, Reach, Request, Response, Sandbox, Sandboxes, Settings};
+use super::protocol::{Answer, Reach, Reply, Request, Response, Sandbox, Sandboxes, Settings};
 use crate::plan;
 use sandkeeper_agent_shared_shim::{accept, listener, message, report};
 
 /// The most connections through the proxy. They may also take at most half of its file descriptors.
 const MAX_CONNECTIONS: u64 = 16_384;
 /// How long it goes on without a request from an agent. Its rules may be out of date meanwhile.
-const WITHOUT_AGENT: Duration = Duration::from_mins(2);
+const AGENT_TIMEOUT: Duration = Duration::from_mins(2);
 /// How long a retired proxy keeps its connections.
-const RETIRED_FOR: Duration = Duration::from_hours(24);
+const MAX_RETIREMENT: Duration = Duration::from_hours(24);
 /// How long its last connections may take to be reset.
 const CLOSE_TIME: Duration = Duration::from_millis(200);
 
@@ -34,29 +34,43 @@ static COUNTS: Mutex<BTreeMap<(i32, i32), u64>> = Mutex::new(BTreeMap::new());
 
 #[derive(Default)]
 struct Shim {
-    proxy: Option<(Proxy, Reach)>,
-    sandboxes: BTreeMap<Ipv4Addr, (Option<v1::EgressPlan>, Log)>,
+    /// Set by [`Request::Start`].
+    started: Option<Started>,
+    sandboxes: BTreeMap<Ipv4Addr, Served>,
+    /// When a successor took its listeners.
     retired: Option<Instant>,
     is_finished: bool,
+}
+
+struct Started {
+    proxy: Proxy,
+    reach: Reach,
+}
+
+/// A sandbox that the proxy serves.
+#[derive(Default)]
+struct Served {
+    plan: Option<v1::EgressPlan>,
+    log: Log,
 }
 
 pub(crate) async fn serve() -> io::Result<()> {
     let listener = listener()?;
     let mut shim = Shim::default();
-    let mut heard = Instant::now();
+    let mut last_request = Instant::now();
     while !shim.is_finished {
         let served = async { shim.respond(accept(&listener).await).await };
-        match timeout(WITHOUT_AGENT.saturating_sub(heard.elapsed()), served).await {
-            Ok(Ok(())) => heard = Instant::now(),
+        match timeout(AGENT_TIMEOUT.saturating_sub(last_request.elapsed()), served).await {
+            Ok(Ok(())) => last_request = Instant::now(),
             Ok(Err(error)) => report(&error),
             Err(_) => {
-                tracing::warn!("the agent has been silent for {WITHOUT_AGENT:?}; closing all connections");
+                tracing::warn!("the agent has been silent for {AGENT_TIMEOUT:?}; closing all connections");
                 break;
             }
         }
     }
     // An exit alone would look like the end of each response.
-    if let Some((proxy, _)) = shim.proxy.filter(|(proxy, _)| proxy.is_in_use()) {
+    if let Some(Started { proxy, .. }) = shim.started.filter(|started| started.proxy.is_in_use()) {
         shim.sandboxes.keys().for_each(|address| proxy.remove(*address));
         tokio::time::sleep(CLOSE_TIME).await;
     }
@@ -66,11 +80,11 @@ pub(crate) async fn serve() -> io::Result<()> {
 impl Shim {
     async fn respond(&mut self, mut socket: UnixStream) -> io::Result<()> {
         let (request, given, files) = message::receive(&mut socket).await?;
-        let (response, (sandboxes, files)): (Response, _) = match self.execute(request, given, files).await {
-            Ok(returned) => (Ok(std::mem::take(&mut *COUNTS.lock()).into_iter().collect()), returned),
-            Err(error) => (Err(error.to_string()), Default::default()),
+        let (response, reply): (Response, _) = match self.execute(request, given, files).await {
+            Ok(reply) => (Ok(std::mem::take(&mut *COUNTS.lock()).into_iter().collect()), reply),
+            Err(error) => (Err(error.to_string()), Reply::default()),
         };
-        message::send(&mut socket, &response, &sandboxes, files).await
+        message::send(&mut socket, &response, &reply.sandboxes, reply.listeners).await
     }
 
     async fn execute(
@@ -78,25 +92,23 @@ impl Shim {
         request: Request,
         given: Sandboxes,
         files: Vec<OwnedFd>,
-    ) -> io::Result<(Sandboxes, Vec<OwnedFd>)> {
+    ) -> io::Result<Reply> {
         if let Request::Start(settings) = &request {
-            self.proxy = Some((prepare(settings.clone(), files).await?, settings.reach.clone()));
+            let proxy = prepare(settings.clone(), files).await?;
+            self.started = Some(Started { proxy, reach: settings.reach.clone() });
         }
-        let (proxy, reach) = self.proxy.as_ref().ok_or_else(|| io::Error::other("it has not started"))?;
+        let Started { proxy, reach } =
+            self.started.as_ref().ok_or_else(|| io::Error::other("it has not started"))?;
         for (address, Sandbox { plan, answers, logs }) in given.all {
-            let (kept, log) = self.sandboxes.entry(address.into()).or_default();
+            let Served { plan: current_plan, log } = self.sandboxes.entry(address.into()).or_default();
             for earlier in logs {
                 log.merge(earlier);
             }
             if let Some(plan) = plan {
-                let is_claimed = is_warm(kept.as_ref()) && !plan.warm;
-                proxy
-                    .set_policy(
-                        address.into(),
-                        EgressPlan::or_closed(Ok(kept.insert(plan).clone())).policy,
-                        log,
-                    )
-                    .await;
+                let is_claimed = is_warm(current_plan.as_ref()) && !plan.warm;
+                *current_plan = Some(plan.clone());
+                proxy.set_policy(address.into(), EgressPlan::or_closed(Ok(plan)).policy, log).await;
+                // What a warm instance did before its claim is not part of its owner's log.
                 if is_claimed {
                     log.take();
                 }
@@ -110,33 +122,33 @@ impl Shim {
                 );
             }
         }
-        let of_log = |log| Sandbox { logs: vec![log], ..Sandbox::default() };
-        let mut returned = (Sandboxes::default(), Vec::new());
+        let with_log = |log| Sandbox { logs: vec![log], ..Sandbox::default() };
+        let mut reply = Reply::default();
         match request {
             Request::Start(_) => proxy.open()?,
             Request::Set => {}
             Request::Remove(address) => {
                 proxy.remove(address);
-                if let Some((plan, log)) = self.sandboxes.remove(&address) {
-                    returned.0.refusals.extend(refusals(address, &log));
+                if let Some(Served { plan, log }) = self.sandboxes.remove(&address) {
+                    reply.sandboxes.refusals.extend(refusals(address, &log));
                     // A claim may be on its way.
                     if !is_warm(plan.as_ref()) {
-                        returned.0.all.insert(address.into(), of_log(log.read()));
+                        reply.sandboxes.all.insert(address.into(), with_log(log.read()));
                     }
                 }
             }
             Request::Log(address) => {
-                returned.0.all.extend(
-                    self.sandboxes.get(&address).map(|(_, log)| (address.into(), of_log(log.read()))),
-                );
+                if let Some(Served { log, .. }) = self.sandboxes.get(&address) {
+                    reply.sandboxes.all.insert(address.into(), with_log(log.read()));
+                }
             }
             Request::Retire(wanted) if wanted != *reach => {
                 return Err(io::Error::other("the agent's network settings have changed"));
             }
             Request::Retire(_) => {
                 self.retired.get_or_insert_with(Instant::now);
-                returned.1 = proxy.retire().await?;
-                for (address, (plan, log)) in &self.sandboxes {
+                reply.listeners = proxy.retire().await?;
+                for (address, Served { plan, log }) in &self.sandboxes {
                     let answers = proxy.answers(*address).into_iter();
                     let answers = answers.map(|(address, name, expiry)| Answer {
                         address: address.into(),
@@ -145,22 +157,24 @@ impl Shim {
                     });
                     let sandbox =
                         Sandbox { plan: plan.clone(), answers: answers.collect(), logs: vec![log.take()] };
-                    returned.0.all.insert((*address).into(), sandbox);
+                    reply.sandboxes.all.insert((*address).into(), sandbox);
                 }
             }
             Request::Ping => {
-                let refused = self.sandboxes.iter().filter_map(|(address, (_, log))| refusals(*address, log));
-                returned.0.refusals.extend(refused);
+                let refused =
+                    self.sandboxes.iter().filter_map(|(address, Served { log, .. })| refusals(*address, log));
+                reply.sandboxes.refusals.extend(refused);
                 // A retired proxy passes on its log, which would end with it.
                 if let Some(since) = self.retired {
-                    self.is_finished = !proxy.is_in_use() || since.elapsed() > RETIRED_FOR;
-                    let logs = self.sandboxes.iter().map(|(address, (_, log))| (*address, log.take()));
+                    self.is_finished = !proxy.is_in_use() || since.elapsed() > MAX_RETIREMENT;
+                    let logs =
+                        self.sandboxes.iter().map(|(address, Served { log, .. })| (*address, log.take()));
                     let logs = logs.filter(|(_, log)| !log.entries.is_empty());
-                    returned.0.all.extend(logs.map(|(address, log)| (address.into(), of_log(log))));
+                    reply.sandboxes.all.extend(logs.map(|(address, log)| (address.into(), with_log(log))));
                 }
             }
         }
-        Ok(returned)
+        Ok(reply)
     }
 }
 

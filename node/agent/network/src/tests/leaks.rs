@@ -29,7 +29,7 @@ fn an_agent_that_is_killed_at_any_point_leaks_nothing() {
                 .spawn()
                 .unwrap();
             eventually("it has begun", async || {
-                !ids(&dir.path().join("network")).unwrap_or_default().is_empty()
+                !sandbox_ids(&dir.path().join("network")).unwrap_or_default().is_empty()
             })
             .await;
             let life = Duration::from_micros(random.random_range(0..250_000));

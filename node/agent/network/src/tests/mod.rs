@@ -63,12 +63,12 @@ impl Agent {
     }
 
     fn address(&self, id: &str) -> Ipv4Addr {
-        self.networks.addresses().of(id).unwrap()
+        self.networks.addresses().get(id).unwrap()
     }
 
     /// Asserts that no sandbox has left anything on disk, in the kernel or in memory.
     async fn nothing_is_left(&self) {
-        assert_eq!(ids(&self.networks.dir).unwrap(), Vec::<String>::new());
+        assert_eq!(sandbox_ids(&self.networks.dir).unwrap(), Vec::<String>::new());
         let hub = self.networks.names.hub().to_owned();
         let left = netns::list(&hub).unwrap();
         assert!(left.iter().all(|name| *name == hub), "{left:?}");
@@ -76,7 +76,7 @@ impl Agent {
             let links = in_namespace(netns::path(&hub), || fs::read_to_string("/proc/thread-self/net/dev"));
             assert!(!links.await.unwrap().contains("sb"), "the bridge has links");
         }
-        assert!(self.networks.places().is_empty());
+        assert!(self.networks.states().is_empty());
         assert_eq!(forwarders(&self.data_dir), 0);
     }
 }
@@ -461,7 +461,7 @@ fn nat_reaches_the_internet_but_not_private_networks() {
         let closed = [
             (blue, INNER),
             (machine, 7600),
-            (plan::machine(config.subnet), 7600),
+            (plan::host_address(config.subnet), 7600),
             (near, 80),
             (machine, 8080),
         ];
