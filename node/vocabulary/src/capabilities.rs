@@ -94,3 +94,6 @@ macro_rules! capability_constants {
 }
 
 capability_constants!();
+
+/// Begins the feature that names an agent's kind of machine. Saved memory resumes only on an agent with the same one.
+pub const MACHINE_PREFIX: &str = "machine=";

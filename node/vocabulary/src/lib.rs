@@ -8,3 +8,4 @@ pub mod capabilities;
 pub mod labels;
 pub mod nanos;
 pub mod previews;
+pub mod tokens;

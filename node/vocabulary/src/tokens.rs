@@ -1,0 +1,14 @@
+//! The prefixes that tell the kinds of tokens apart.
+
+/// An API token of the cluster.
+pub const API_PREFIX: &str = "skt_";
+/// A token with which a machine joins the cluster.
+pub const JOIN_PREFIX: &str = "skj_";
+/// A gateway's token for one sandbox.
+pub const SANDBOX_PREFIX: &str = "sks_";
+/// A gateway's token for the previews of one sandbox.
+pub const PREVIEW_PREFIX: &str = "skp_";
+/// A gateway's token for one volume.
+pub const VOLUME_PREFIX: &str = "skv_";
+/// A gateway's token for uploading the files of a template's build.
+pub const BUILD_FILES_PREFIX: &str = "skf_";
