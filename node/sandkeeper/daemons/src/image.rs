@@ -246,7 +246,7 @@ struct Changes {
 }
 
 impl Changes {
-    fn tell(&mut self, name: String, digest: Option<String>) -> Result<(), CliError> {
+    fn report(&mut self, name: String, digest: Option<String>) -> Result<(), CliError> {
         if self.output.is_table() {
             return output::text(&format!("{name} {}", digest.as_deref().unwrap_or("removed")));
         }
@@ -254,8 +254,8 @@ impl Changes {
         Ok(())
     }
 
-    fn brought(&mut self, image: &Image) -> Result<(), CliError> {
-        self.tell(image.name.to_string(), Some(image.digest.clone()))
+    fn report_added(&mut self, image: &Image) -> Result<(), CliError> {
+        self.report(image.name.to_string(), Some(image.digest.clone()))
     }
 }
 
@@ -336,7 +336,7 @@ async fn pull(images: &Images, names: &[String], changes: &mut Changes) -> Resul
     for name in names {
         let progress = Progress::default();
         let pulled = with_steps(step(name, "pulling", &progress), images.pull(name, &progress)).await;
-        changes.brought(&*pulled.map_err(failed)?)?;
+        changes.report_added(&*pulled.map_err(failed)?)?;
     }
     Ok(())
 }
@@ -356,7 +356,7 @@ async fn import(
     let what = text_file::name(file);
     let step = step(&what, "reading", &progress);
     let imported = with_steps(step, Box::pin(images.import(file, name, &progress))).await.map_err(failed)?;
-    imported.iter().try_for_each(|image| changes.brought(image))
+    imported.iter().try_for_each(|image| changes.report_added(image))
 }
 
 /// The current step and its progress.
@@ -375,7 +375,7 @@ async fn remove(images: &Images, names: &[String], changes: &mut Changes) -> Res
     let mut missing = Vec::new();
     for name in names {
         match images.remove(name).await.map_err(failed)? {
-            Some(name) => changes.tell(name.to_string(), None)?,
+            Some(name) => changes.report(name.to_string(), None)?,
             None => missing.push(name.as_str()),
         }
     }

@@ -96,6 +96,7 @@ impl Reload {
                 let result = if self.is_stream {
                     Err(anyhow!("they came from a pipe or standard input; pass a file to --config").into())
                 } else {
+                    // A panic in a parser must not end a service that runs.
                     let read = Arc::clone(&read);
                     try_blocking(move || read()).await.unwrap_or_else(|panic| Err(anyhow!(panic).into()))
                 };

@@ -57,9 +57,9 @@ impl Traces {
         Ok(trace::start(&config).map_err(|error| anyhow!("cannot export traces: {error}"))?)
     }
 
-    /// The flags that give another process these settings.
-    pub fn flags(&self) -> impl Iterator<Item = String> {
-        let endpoint = self.endpoint.as_ref().map(|endpoint| format!("--otlp-endpoint={endpoint}"));
-        endpoint.into_iter().chain(self.sample_ratio.map(|ratio| format!("--trace-sample-ratio={ratio}")))
+    /// The key and the value of each setting that is set.
+    pub fn settings(&self) -> impl Iterator<Item = (&'static str, String)> {
+        let endpoint = self.endpoint.as_ref().map(|endpoint| ("otlp_endpoint", endpoint.to_string()));
+        endpoint.into_iter().chain(self.sample_ratio.map(|ratio| ("trace_sample_ratio", ratio.to_string())))
     }
 }

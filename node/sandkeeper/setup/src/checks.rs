@@ -61,6 +61,7 @@ pub async fn problems(choices: &Choices, facts: &Facts, plan: &Plan) -> Vec<Stri
         problems.push(format!("the installed program is newer than this one; run {LOCAL_PROGRAM} setup"));
     }
     if !has_certificate(AGENT_TLS) && choices.role.has_agent() {
+        // The agent searches the service's `PATH`, not that of this shell.
         let has = |program: &str| SERVICE_PATH.iter().any(|dir| Path::new(dir).join(program).exists());
         if !has("crun") && !has("runc") {
             problems.push("the agent needs crun or runc; install the package crun".to_owned());
@@ -72,6 +73,7 @@ pub async fn problems(choices: &Choices, facts: &Facts, plan: &Plan) -> Vec<Stri
     if !choices.site.agent.is_empty() && !choices.role.has_agent() {
         problems.push("--agent-config needs a machine with an agent".to_owned());
     }
+    // A service that runs already holds its own ports.
     for (service, key, address) in &plan.listeners {
         if !systemd::is_active(service).await
             && let Err(error) = sandkeeper_transport::bind(*address).await
@@ -97,7 +99,7 @@ pub fn agent_settings(choices: &Choices, facts: &Facts) -> Result<(), CliError> 
     if choices.site.agent.is_empty() {
         return Ok(());
     }
-    let mut table = super::settings::of(Service::AGENT, choices, facts);
+    let mut table = super::settings::for_service(Service::AGENT, choices, facts);
     if !choices.site.authorities.is_empty() {
         // Its file is not written yet.
         table.remove("network_ca");

@@ -8,9 +8,9 @@ use serde::{Deserialize, Serialize};
 use crate::args::{self, Joiner, SetupArgs};
 use crate::facts::{Facts, Files};
 use crate::layout::{
-    API_PORT, HTTPS_PORT, LOCAL_BACKUPS, LOCAL_STORE, NODE_DATA, PEER_PORT, RECORD, SITE_RECORD, STATE,
-    Service,
+    API_PORT, HTTPS_PORT, LOCAL_BACKUPS, LOCAL_STORE, NODE_DATA, RECORD, SITE_RECORD, STATE, Service,
 };
+use crate::member::Member;
 use crate::site::Site;
 
 /// How a cluster with a local store gets further control nodes.
@@ -105,8 +105,8 @@ pub struct Choices {
     pub host: String,
     /// The addresses from `--join`.
     pub join: Vec<String>,
-    /// The API and peer addresses of the members in the settings. Empty until this control node has found its cluster.
-    pub members: Vec<(String, String)>,
+    /// The members that the settings name. Empty until this control node has found its cluster.
+    pub members: Vec<Member>,
     pub volume_store: Option<String>,
     pub backup_store: Option<String>,
     pub domain: Option<String>,
@@ -140,7 +140,7 @@ pub struct Choices {
 }
 
 impl Choices {
-    /// Those of earlier runs. A run that failed before the machine had a certificate does not count.
+    /// The choices of earlier runs. A run that failed before the machine had a certificate does not count.
     pub fn earlier(args: &SetupArgs, facts: &Facts, files: Files) -> Result<Option<Self>> {
         let record = files(RECORD)?.map(|text| serde_json::from_str::<Self>(&text)).transpose();
         let record = record.with_context(|| format!("{RECORD} is damaged"))?;
@@ -194,6 +194,7 @@ impl Choices {
         Ok(Some(earlier))
     }
 
+    /// Applies the flags to the earlier choices, or to the defaults. A flag that is left out changes nothing.
     pub fn resolve(args: &SetupArgs, facts: &Facts, earlier: Option<&Self>) -> Result<Self> {
         let mut chosen = match earlier {
             Some(earlier) => earlier.clone().changed(args)?,
@@ -263,7 +264,7 @@ impl Choices {
         );
         ensure!(!(has_token && role.is_first()), "a join token needs --join and --role");
         ensure!(has_token || role.is_first(), NEEDS_TOKEN);
-        let mut name = name_of(args, facts)?;
+        let mut name = machine_name(args, facts)?;
         let mut volume_store = args::store(LOCAL_STORE).ok().filter(|_| role.is_first());
         if let Some(restored) = &facts.restored {
             ensure!(
@@ -291,6 +292,7 @@ impl Choices {
             open_firewall: true,
             backup_setting: BackupSetting::Pending,
             hardened: facts.restored.as_ref().is_some_and(|restored| restored.is_hardened),
+            // Only the cluster knows whether it is hardened, and it cannot be asked before the join.
             inherits_hardening: !role.is_first(),
             exposes_metrics: false,
             ephemeral: false,
@@ -321,14 +323,14 @@ impl Choices {
         }
         self.role = role;
         if let Some(host) = args.host.as_ref().filter(|host| **host != self.host) {
-            let old = addresses_of(&self.host);
+            let old = Member::at_host(&self.host);
             self.host.clone_from(host);
             if !self.members.is_empty() {
                 // Other nodes may have moved too.
                 let others = args.join.iter().filter_map(|api| api.rsplit_once(':'));
                 let moved = others.map(|(host, _)| host.trim_matches(['[', ']'])).chain([host.as_str()]);
                 self.members.retain(|member| *member != old);
-                for member in moved.map(addresses_of) {
+                for member in moved.map(Member::at_host) {
                     self.members.retain(|known| *known != member);
                     self.members.push(member);
                 }
@@ -342,7 +344,7 @@ impl Choices {
         self.volume_store.iter().chain(&self.backup_store).filter_map(|url| url.parse().ok()).collect()
     }
 
-    /// Whether the agent is told to open the firewall. --agent-config may have its own answer.
+    /// Whether the agent opens the firewall. --agent-config can turn that off.
     pub fn opens_firewall(&self) -> bool {
         self.role.has_agent()
             && self.open_firewall
@@ -360,15 +362,15 @@ impl Choices {
             return self.join.clone();
         }
         let own = join_host_port(&self.host, API_PORT);
-        let others = self.members.iter().map(|(api, _)| api).filter(|api| **api != own);
+        let others = self.members.iter().map(|member| &member.api).filter(|api| **api != own);
         [&own].into_iter().chain(others).cloned().collect()
     }
 
     /// Whether the cluster could have a quorum while all of [`Self::servers`] are down. Only that is worth a restart
     /// of the gateway.
-    pub fn misses_a_majority_of(&self, members: &[(String, String)]) -> bool {
+    pub fn misses_a_majority_of(&self, members: &[Member]) -> bool {
         let known = self.servers();
-        members.iter().filter(|(api, _)| !known.contains(api)).count() > members.len() / 2
+        members.iter().filter(|member| !known.contains(&member.api)).count() > members.len() / 2
     }
 
     /// The gateway's host and port in a URL.
@@ -378,12 +380,7 @@ impl Choices {
     }
 }
 
-/// The API and peer addresses of the control node at `host`.
-pub fn addresses_of(host: &str) -> (String, String) {
-    (join_host_port(host, API_PORT), join_host_port(host, PEER_PORT))
-}
-
-fn name_of(args: &SetupArgs, facts: &Facts) -> Result<String> {
+fn machine_name(args: &SetupArgs, facts: &Facts) -> Result<String> {
     let label = facts.host_name.split('.').next().unwrap_or_default();
     let name = args::name(args.name.as_deref().unwrap_or(label));
     if args.ephemeral {

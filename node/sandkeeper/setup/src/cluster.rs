@@ -15,6 +15,7 @@ use uuid::Uuid;
 
 use crate::choices::Choices;
 use crate::layout::ADMIN;
+use crate::member::Member;
 use crate::plan::Plan;
 use crate::systemd::{DEADLINE, POLL_INTERVAL};
 
@@ -66,8 +67,8 @@ pub async fn agent(admin: &Client, name: &str) -> Result<Option<v1::Agent>, CliE
     }
 }
 
-/// The API and peer addresses of the members. Waits until the machine `own` has its role, and the cluster has its address.
-pub async fn members(admin: &Client, own: Option<&Choices>) -> Result<Vec<(String, String)>> {
+/// Lists the members. Waits until the machine `own` has its role, and the cluster has its address.
+pub async fn members(admin: &Client, own: Option<&Choices>) -> Result<Vec<Member>> {
     let began = Instant::now();
     loop {
         let members = admin.list_members(v1::ReadOptions::default()).await?.members;
@@ -76,7 +77,7 @@ pub async fn members(admin: &Client, own: Option<&Choices>) -> Result<Vec<(Strin
             found.is_some_and(|found| own.non_voter || found.role() == v1::MemberRole::Voter)
         };
         if own.is_none_or(has_joined) {
-            return Ok(members.into_iter().map(|member| (member.api_address, member.peer_address)).collect());
+            return Ok(members.iter().map(Member::from).collect());
         }
         ensure!(
             began.elapsed() < DEADLINE,

@@ -59,8 +59,10 @@ impl Facts {
                 .any(|entry| entry.file_name() != "tls" && entry.file_name() != "lost+found")
         };
         let targets = servers.iter().map(String::as_str).chain(ELSEWHERE);
-        let is_candidate = is_used(NODE_DATA) && !has_certificate(NODE_TLS) && !Path::new(RECORD).exists();
-        let restored = is_candidate.then(|| examine_restored(Path::new(NODE_DATA)).ok()).flatten().flatten();
+        // Data without a certificate or a record is what `cluster restore` leaves.
+        let may_be_restored = is_used(NODE_DATA) && !has_certificate(NODE_TLS) && !Path::new(RECORD).exists();
+        let restored =
+            may_be_restored.then(|| examine_restored(Path::new(NODE_DATA)).ok()).flatten().flatten();
         Ok(Self {
             has_node_data: is_used(NODE_DATA),
             restored: restored.filter(|(_, contents)| contents.secured).map(|(name, contents)| {

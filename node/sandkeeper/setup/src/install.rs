@@ -1,8 +1,8 @@
 //! Writes the program, the planned files and the stores' directories.
 
 use std::fs::{self, DirBuilder, Permissions};
-use std::io::{Read as _, Write as _};
-use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt, chown};
+use std::io::Read as _;
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt, chown, fchown};
 use std::path::{Path, PathBuf};
 use std::time::{Instant, SystemTime};
 
@@ -13,7 +13,7 @@ use sandkeeper_agent::internal::apparmor;
 use sandkeeper_agent_shim::small_program;
 use sandkeeper_cli_base::output::note;
 use sandkeeper_store::StoreUrl;
-use tempfile::NamedTempFile;
+use sandkeeper_system::Replacement;
 use tokio::process::Command;
 use tokio::time::sleep;
 
@@ -43,12 +43,10 @@ pub fn write(path: &Path, contents: &[u8], mode: u32, group: Option<u32>) -> Res
     let dir = path.parent().unwrap_or(path);
     let replace = || {
         fs::create_dir_all(dir)?;
-        let mut file = NamedTempFile::new_in(dir)?;
-        file.write_all(contents)?;
-        set_access(file.path(), mode, group)?;
-        file.as_file().sync_all()?;
-        file.persist(path)?;
-        fs::File::open(dir)?.sync_all()
+        let replacement = Replacement::begin(path)?;
+        fchown(replacement.file(), None, group)?;
+        replacement.file().set_permissions(Permissions::from_mode(mode))?;
+        replacement.commit(contents)
     };
     replace().with_context(|| format!("cannot write {}", path.display()))
 }

@@ -4,6 +4,7 @@ use sandkeeper_cli_base::error::CliError;
 use sandkeeper_client::{Client, v1};
 
 use crate::choices::{Choices, MOVE_STORE};
+use crate::member::Member;
 use crate::{cluster, report};
 
 /// A token for control nodes is printed only until the cluster has this many, because it is worth the whole cluster.
@@ -12,16 +13,13 @@ const CONTROL_NODES: usize = 3;
 const WORKERS: usize = 20;
 
 /// Creates join tokens, and returns the paragraphs with their commands.
-pub async fn create(
-    choices: &Choices,
-    admin: &Client,
-    members: &[(String, String)],
-) -> Result<[String; 3], CliError> {
+pub async fn create(choices: &Choices, admin: &Client, members: &[Member]) -> Result<[String; 3], CliError> {
     let token = cluster::join_token(admin, v1::Role::JoinAgent, WORKERS).await?;
     let workers = format!(
         "To add up to {WORKERS} workers, run on each as root:\n{}",
         report::join_command(choices, members, "agent", &token)
     );
+    // Another control node could not reach a store on this machine's disk.
     let nodes = if choices.has_shared_store() {
         let (token, source) = match CONTROL_NODES.saturating_sub(members.len()) {
             0 => ("TOKEN".to_owned(), "\nand a token from `sandkeeper token join --role node`"),

@@ -29,6 +29,7 @@ mod install;
 mod invitations;
 pub mod kept_token;
 pub mod layout;
+mod member;
 mod plan;
 mod recover;
 mod refresh;
@@ -123,6 +124,7 @@ async fn set_up(args: &SetupArgs, facts: &Facts, earlier: Option<Choices>) -> Re
     checks::agent_settings(&choices, facts)?;
     let restore = restore::prepare(args, &mut choices, facts).await?;
     harden::check(&choices)?;
+    // The preset is in the place of the file that setup writes. The plan must not take it for an edit of that file.
     let replaces_preset = preset.is_some_and(|preset| preset.path == Path::new(Service::AGENT.settings));
     let files =
         |path: &str| if replaces_preset && path == Service::AGENT.settings { Ok(None) } else { read(path) };
@@ -135,6 +137,7 @@ async fn set_up(args: &SetupArgs, facts: &Facts, earlier: Option<Choices>) -> Re
         }
         findings = Some(recover::check(&choices).await?);
     }
+    // A dry run also works on a machine that could not run the services, so its problems are only warnings.
     if args.dry_run {
         problems.iter().map(String::as_str).for_each(output::warning);
         output::warning(checks::unsupported().unwrap_or_default());

@@ -112,8 +112,13 @@ impl Plan {
         let mut plan = Self::default();
         for &service in choices.role.services() {
             let earlier = earlier.filter(|earlier| earlier.role.services().contains(&service));
-            let earlier = earlier.map(|earlier| settings::of(service, earlier, facts));
-            plan.add_settings(service, &settings::of(service, choices, facts), earlier.as_ref(), files)?;
+            let earlier = earlier.map(|earlier| settings::for_service(service, earlier, facts));
+            plan.add_settings(
+                service,
+                &settings::for_service(service, choices, facts),
+                earlier.as_ref(),
+                files,
+            )?;
         }
         if choices.role != Role::Worker {
             plan.add_stores(&choices.stores(), facts, files)?;

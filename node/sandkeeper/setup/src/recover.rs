@@ -13,10 +13,11 @@ use sandkeeper_control::recover::{self, Recovery};
 use sandkeeper_control::storage::identity::NodeIdentity;
 use tokio_util::sync::CancellationToken;
 
-use crate::choices::{Choices, addresses_of};
+use crate::choices::Choices;
 use crate::cluster::{self, Responder};
 use crate::credentials::Issuer;
 use crate::layout::{NODE_DATA, PEER_PORT, Service};
+use crate::member::Member;
 use crate::{install, systemd};
 
 /// Where a recovery keeps the original data.
@@ -31,7 +32,7 @@ struct Progress {
 }
 
 impl Progress {
-    fn of(node: &Responder) -> Self {
+    fn reported_by(node: &Responder) -> Self {
         Self { committed: node.status.applied_index, last: node.status.last_log_index }
     }
 
@@ -95,7 +96,7 @@ pub async fn check(choices: &Choices) -> Result<String, CliError> {
         }
     }
     let (progress, term) = if let Some(running) = running {
-        (Progress::of(running), String::new())
+        (Progress::reported_by(running), String::new())
     } else {
         let examine = || Ok(recover::examine(Path::new(NODE_DATA), &CancellationToken::new())?);
         let found = with_progress("reading this node's data", blocking(examine)).await?;
@@ -103,8 +104,8 @@ pub async fn check(choices: &Choices) -> Result<String, CliError> {
             Progress { committed: found.last_index - found.not_known_committed, last: found.last_index };
         (progress, format!("last term {} and ", found.last_term))
     };
-    if let Some(other) = others.values().find(|other| !progress.covers(Progress::of(other))) {
-        let advice = if Progress::of(other).covers(progress) {
+    if let Some(other) = others.values().find(|other| !progress.covers(Progress::reported_by(other))) {
+        let advice = if Progress::reported_by(other).covers(progress) {
             "has newer data; run this command there"
         } else {
             "may have newer data; stop sandkeeper-server there and here, run `sandkeeper setup --recover --dry-run` on \
@@ -144,7 +145,7 @@ pub async fn execute(choices: &mut Choices) -> Result<(), CliError> {
             recovered.original.display()
         ));
     }
-    choices.members = vec![addresses_of(&choices.host)];
+    choices.members = vec![Member::at_host(&choices.host)];
     Ok(install::record(choices)?)
 }
 
@@ -181,8 +182,7 @@ pub async fn rejoin(choices: &mut Choices, issuer: &Issuer) -> Result<bool, CliE
     }
     systemd::stop(Service::SERVER).await?;
     issuer.replace_all(choices)?;
-    choices.members =
-        members.iter().map(|member| (member.api_address.clone(), member.peer_address.clone())).collect();
+    choices.members = members.iter().map(Member::from).collect();
     install::record(choices)?;
     if own.is_some() {
         let archive = install::new_archive("before-rejoin")?;

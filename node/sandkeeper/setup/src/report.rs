@@ -9,6 +9,7 @@ use crate::args;
 use crate::choices::Choices;
 use crate::facts::Facts;
 use crate::layout::{ADMIN, CLIENT_ENV, GATEWAY, HTTPS_PORT, LOCAL_BACKUPS, LOCAL_PROGRAM, PKI, Service};
+use crate::member::Member;
 use crate::plan::{Action, Plan};
 
 /// What `--dry-run` prints. It has no secrets.
@@ -85,8 +86,8 @@ pub fn how_to_connect(choices: &Choices) -> String {
 }
 
 /// The token is a variable, because other users can see a command's arguments.
-pub fn join_command(choices: &Choices, members: &[(String, String)], role: &str, token: &str) -> String {
-    let servers: Vec<_> = members.iter().map(|(api, _)| api.as_str()).collect();
+pub fn join_command(choices: &Choices, members: &[Member], role: &str, token: &str) -> String {
+    let servers: Vec<_> = members.iter().map(|member| member.api.as_str()).collect();
     let harden = if choices.hardened { " --harden" } else { "" };
     let metrics = if choices.exposes_metrics { " --expose-metrics" } else { "" };
     format!(

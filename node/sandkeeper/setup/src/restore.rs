@@ -14,6 +14,7 @@ use sandkeeper_control::backup;
 use sandkeeper_control::internal::backup_contents::{self, Contents};
 use sandkeeper_pki::{CertificateInfo, certificates_from_pem, files, fingerprint};
 use sandkeeper_store::{BackupId, Store, StoreUrl};
+use sandkeeper_vocabulary::nanos;
 use tempfile::NamedTempFile;
 use uuid::Uuid;
 
@@ -27,7 +28,7 @@ use crate::stored_backups;
 use crate::{cluster, install, removal, systemd};
 
 /// The agents of a backup become LOST within this many nanoseconds of its restore.
-const RESTORE_NANOS: i64 = 1_000_000_000;
+const RESTORE_NANOS: i64 = nanos::SECOND;
 
 /// The backup that `--restore` selects.
 struct Source {

@@ -55,6 +55,7 @@ pub async fn test(choices: &Choices) -> Result<()> {
     }
     for Blockage { by, command, .. } in blockages(&config) {
         let problem = format!("sandboxes have no egress, because {by} drops forwarded packets");
+        // A blockage is a failure only if the agent should have removed it.
         if choices.opens_firewall() {
             bail!(
                 "the services run, but {problem}; `journalctl -u sandkeeper-agent` says why the firewall was not \

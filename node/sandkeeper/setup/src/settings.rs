@@ -1,18 +1,20 @@
 //! The settings of each service. Pure.
 
+use std::path::Path;
+
 use sandkeeper_transport::address::join_host_port;
 use toml::{Table, Value};
 
 use crate::choices::{BackupSetting, Choices, Role};
 use crate::facts::Facts;
 use crate::layout::{AGENT_DATA, API_PORT, NODE_DATA, NODE_TLS, PEER_PORT, Service, TRUSTED};
-use crate::site::{AUTHORITIES, Site};
+use crate::site::Site;
 
 const LOOPBACK: &str = "127.0.0.1";
 
 type Settings = Vec<(&'static str, Value)>;
 
-pub fn of(service: &Service, choices: &Choices, facts: &Facts) -> Table {
+pub fn for_service(service: &Service, choices: &Choices, facts: &Facts) -> Table {
     let settings = if service == Service::SERVER {
         server(choices)
     } else if service == Service::AGENT {
@@ -30,15 +32,11 @@ pub fn of(service: &Service, choices: &Choices, facts: &Facts) -> Table {
 
 fn add_site(agent: &mut Table, site: &Site) {
     agent.extend(site.agent.clone());
-    if !site.proxy.is_empty() && site.agent_flag("network_nat") != Some(false) {
+    // Without NAT, sandboxes have no egress at all, and the agent refuses a proxy.
+    let has_nat = site.agent_flag("network_nat") != Some(false);
+    agent.extend(site.agent_settings(Path::new(TRUSTED), has_nat));
+    if has_nat && !site.proxy.is_empty() {
         agent.insert("network_proxy".to_owned(), site.proxy.as_str().into());
-        agent.entry("network_proxy_all").or_insert(true.into());
-    }
-    if !site.authorities.is_empty() {
-        agent.insert("network_ca".to_owned(), format!("{TRUSTED}/{AUTHORITIES}").into());
-    }
-    if !site.registry_mirrors.is_empty() {
-        agent.insert("registry_mirrors".to_owned(), site.registry_mirrors.as_str().into());
     }
 }
 
@@ -65,7 +63,7 @@ fn server(choices: &Choices) -> Settings {
     settings.push(if choices.role.is_first() && choices.members.is_empty() {
         ("bootstrap_expect", Value::Integer(1))
     } else {
-        ("join", Value::Array(choices.members.iter().map(|(_, peer)| peer.as_str().into()).collect()))
+        ("join", Value::Array(choices.members.iter().map(|member| member.peer.as_str().into()).collect()))
     });
     settings.extend(choices.non_voter.then(|| ("non_voter", true.into())));
     settings.extend(choices.volume_store.clone().map(|url| ("volume_store", Value::String(url))));

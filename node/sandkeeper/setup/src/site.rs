@@ -129,6 +129,22 @@ impl Site {
         variables
     }
 
+    /// The settings of an agent that follow from the flags, except for the proxy's URL, which may have a password. `dir`
+    /// has [`AUTHORITIES`].
+    pub fn agent_settings(&self, dir: &Path, has_nat: bool) -> toml::Table {
+        let mut settings = toml::Table::new();
+        if has_nat && !self.proxy.is_empty() && !self.agent.contains_key("network_proxy_all") {
+            settings.insert("network_proxy_all".to_owned(), true.into());
+        }
+        if !self.authorities.is_empty() {
+            settings.insert("network_ca".to_owned(), dir.join(AUTHORITIES).display().to_string().into());
+        }
+        if !self.registry_mirrors.is_empty() {
+            settings.insert("registry_mirrors".to_owned(), self.registry_mirrors.as_str().into());
+        }
+        settings
+    }
+
     /// A boolean of --agent-config, in any spelling.
     pub fn agent_flag(&self, key: &str) -> Option<bool> {
         parse::boolean(self.agent.get(key)?.to_string().trim_matches('"')).ok()

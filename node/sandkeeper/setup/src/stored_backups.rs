@@ -1,11 +1,10 @@
 //! Finds and downloads the scheduled backups in an object store.
 
-use std::time::UNIX_EPOCH;
-
 use anyhow::Context as _;
 use sandkeeper_cli_base::human;
 use sandkeeper_cli_base::output::with_progress;
 use sandkeeper_store::{BackupId, BackupStore, StoreUrl};
+use sandkeeper_system::unix_time;
 use tempfile::NamedTempFile;
 
 /// The backups of all clusters in a store with their sizes, oldest first.
@@ -21,8 +20,7 @@ pub async fn all(url: &StoreUrl) -> anyhow::Result<Vec<(BackupId, u64)>> {
 
 /// When a backup began, for people.
 pub fn time_of(id: BackupId) -> String {
-    let nanos = id.time.duration_since(UNIX_EPOCH).unwrap_or_default().as_nanos();
-    human::moment(i64::try_from(nanos).unwrap_or(i64::MAX))
+    human::moment(unix_time::to_nanos(id.time))
 }
 
 /// Downloads a backup to a private temporary file.

@@ -9,6 +9,7 @@ use crate::args::SetupArgs;
 use crate::choices::{Choices, Role};
 use crate::facts::Facts;
 use crate::layout::{DRAIN_UNIT, RECORD, SITE_ENV, SITE_RECORD, STORE_ENV, Service};
+use crate::member::Member;
 use crate::plan::{Action, Plan};
 use crate::report;
 
@@ -187,8 +188,8 @@ fn a_member_without_its_data_forms_no_second_cluster() {
 
 #[test]
 fn addresses_are_refreshed_when_the_unknown_members_could_form_a_quorum() {
-    let members = |hosts: &str| -> Vec<(String, String)> {
-        hosts.chars().map(|host| (format!("10.0.0.{host}:7600"), format!("10.0.0.{host}:7601"))).collect()
+    let members = |hosts: &str| -> Vec<Member> {
+        hosts.chars().map(|host| Member::at_host(&format!("10.0.0.{host}"))).collect()
     };
     let (mut choices, _) = Machine::new().plan("").unwrap();
     for (known, actual, is_due) in [

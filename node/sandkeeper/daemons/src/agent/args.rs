@@ -1,5 +1,6 @@
 //! The flags, environment variables and file keys of `sandkeeper agent`.
 
+use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::ops::RangeInclusive;
 use std::path::PathBuf;
@@ -15,7 +16,7 @@ use sandkeeper_cli_base::parse::{self, Confidential, Entry};
 use crate::image::{self, RegistryArgs};
 use crate::join_token::JoinTokenArgs;
 use crate::service::ServiceArgs;
-use crate::settings::SettingsFile;
+use crate::settings::{SettingsFile, path_value};
 
 /// Run an agent, which runs the sandboxes that the leader assigns to it
 ///
@@ -44,6 +45,9 @@ pub struct AgentArgs {
     /// Settings file, or - for standard input
     #[arg(long, env = "SANDKEEPER_CONFIG", value_name = "FILE", hide_env_values = true)]
     pub(super) config: Option<PathBuf>,
+    /// The settings file that `dev` writes. It overrides --config, as flags do
+    #[arg(long, value_name = "FILE", hide = true)]
+    pub(super) dev_config: Option<PathBuf>,
     /// Agent ID, unique in the cluster [default: the host name]
     #[arg(long, env = "SANDKEEPER_AGENT_ID", value_name = "ID", hide_env_values = true)]
     pub(super) agent_id: Option<String>,
@@ -293,11 +297,21 @@ impl QemuArgs {
         config
     }
 
+    /// The key and the value of each setting that is set.
+    pub fn settings(&self) -> impl Iterator<Item = (&'static str, String)> {
+        let all = [
+            ("qemu", self.qemu.as_deref().map(path_value)),
+            ("vm_kernel", self.vm_kernel.as_deref().map(path_value)),
+            ("vm_cpu_level", self.vm_cpu_level.map(|level| level.to_string())),
+            ("vm_accel", self.vm_accel.map(|choice| choice.to_string())),
+        ];
+        all.into_iter().filter_map(|(key, value)| Some((key, value?)))
+    }
+
     /// The key of a setting that is given although `runtime` would not use it.
     pub fn unused_by(&self, runtime: Runtime) -> Option<&'static str> {
-        let given = self.qemu.as_ref().map(|_| "qemu").or(self.vm_kernel.as_ref().map(|_| "vm_kernel"));
-        let given = given.or(self.vm_cpu_level.map(|_| "vm_cpu_level"));
-        given.or(self.vm_accel.map(|_| "vm_accel")).filter(|_| runtime != Runtime::Qemu)
+        let (key, _) = self.settings().next()?;
+        (runtime != Runtime::Qemu).then_some(key)
     }
 }
 
@@ -323,6 +337,13 @@ pub enum Runtime {
     Simulated,
 }
 
+impl fmt::Display for Runtime {
+    /// Writes the value of `--runtime`.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.to_possible_value().map_or(Ok(()), |value| f.write_str(value.get_name()))
+    }
+}
+
 impl AgentArgs {
     /// Takes the unset settings from the settings file. `servers` is the global option.
     pub(super) fn fill_from(&mut self, servers: &mut Vec<Entry<String>>, file: &mut SettingsFile) {
@@ -334,7 +355,7 @@ impl AgentArgs {
         file.list(servers, "servers", parse::any);
         file.value(&mut self.listen_http, "listen_http", parse::listen_address);
         file.value(&mut self.runtime, "runtime", parse::choice);
-        file.value(&mut self.containerd_address, "containerd_address", |text| Ok(text.into()));
+        file.value(&mut self.containerd_address, "containerd_address", |text| Ok::<_, String>(text.into()));
         file.pairs(&mut self.runtime_classes, "runtime_classes", "runtime_class");
         file.boolean(&mut self.host_programs, "host_programs");
         file.boolean(&mut self.userns, "userns");
@@ -390,7 +411,7 @@ pub fn host_dir(text: &str) -> Result<(String, String), String> {
 }
 
 fn reserve(text: &str) -> Result<Reserve, String> {
-    let Some(percent) = text.trim().strip_suffix('%') else { return parse::size(text).map(Reserve::Bytes) };
+    let Some(percent) = text.trim().strip_suffix('%') else { return Ok(Reserve::Bytes(parse::size(text)?)) };
     let percent = percent.parse().ok().filter(|percent| *percent < 100);
     percent
         .map(Reserve::Percent)
@@ -415,16 +436,16 @@ fn store_access(text: &str) -> Result<StoreAccess, String> {
 }
 
 fn ipv4_address(text: &str) -> Result<Ipv4Addr, String> {
-    parse::typed(text, "an IPv4 address without a port, such as 9.9.9.9")
+    Ok(parse::typed(text, "an IPv4 address without a port, such as 9.9.9.9")?)
 }
 
 fn ip_address(text: &str) -> Result<IpAddr, String> {
-    parse::typed(text, "an IP address without a port, such as 127.0.0.1")
+    Ok(parse::typed(text, "an IP address without a port, such as 127.0.0.1")?)
 }
 
 /// An IPv4 network in CIDR notation.
 pub fn subnet(text: &str) -> Result<Ipv4Net, String> {
-    parse::typed(text, "an IPv4 subnet, such as 10.1.2.0/24, or 10.1.2.3/32 for one host")
+    Ok(parse::typed(text, "an IPv4 subnet, such as 10.1.2.0/24, or 10.1.2.3/32 for one host")?)
 }
 
 /// The URL of an upstream proxy. Returns it with its password, which no error contains.

@@ -63,90 +63,16 @@ pub fn prepare(
 /// Builds the configuration: flags and variables override the file, which overrides defaults.
 fn resolve(mut args: AgentArgs, globals: &Globals) -> Result<(AgentConfig, Loaded), CliError> {
     let mut servers: Vec<_> = globals.servers.iter().map(|server| Some(server.trim().to_owned())).collect();
+    // The user did not write this file, so errors do not name its lines.
+    settings::read(args.dev_config.take().as_deref(), |file| args.fill_from(&mut servers, file))?;
     let origins = settings::read(args.config.take().as_deref(), |file| args.fill_from(&mut servers, file))?;
-    let data_dir = settings::required(args.data_dir, "data_dir")?;
-    let agent_id = settings::required(args.agent_id.or_else(default_agent_id), "agent_id")?;
+    let data_dir = settings::required(args.data_dir.take(), "data_dir")?;
+    let agent_id = settings::required(args.agent_id.take().or_else(default_agent_id), "agent_id")?;
     let servers =
         if servers.is_empty() { globals.servers() } else { checked_servers(servers, &data_dir, &origins)? };
-    let host = args.host.map(|host| checked_host(&host, &data_dir, &origins)).transpose()?;
+    let host = args.host.take().map(|host| checked_host(&host, &data_dir, &origins)).transpose()?;
     let host = host.or(args.publish_address.filter(|own| !own.is_unspecified()).map(|own| own.to_string()));
-    let processes = args.processes.unwrap_or(DEFAULT_PROCESSES);
-    if processes == 0 {
-        return Err(origins.error("processes", "processes must be at least 1"));
-    }
-    let userns = args.userns.unwrap_or_default();
-    let runtime = args.runtime.unwrap_or_default();
-    if let Some(key) = args.virtual_machines.unused_by(runtime) {
-        return Err(origins.error(key, "only virtual machines have this setting; set --runtime qemu"));
-    }
-    let host_programs = args.host_programs.unwrap_or_default();
-    if host_programs && matches!(runtime, Runtime::Containerd | Runtime::Qemu) {
-        return Err(origins.error("host_programs", "this runtime runs only images; set --runtime oci"));
-    }
-    let host_dirs = checked_host_dirs(&args.host_dirs, runtime, &origins)?;
-    let images = || {
-        let registries = args.registries.config();
-        if registries.credentials.as_deref().is_some_and(is_pipe) {
-            let problem = "a pipe cannot be used, because every pull reads the credentials again; use a file";
-            return Err(origins.error("registry_config", problem));
-        }
-        Ok(ImagesConfig { registries, ..ImagesConfig::default() })
-    };
-    let runtime = match runtime {
-        Runtime::Process | Runtime::Qemu if userns => {
-            return Err(origins.error("userns", "only containers have a user namespace; set --runtime oci"));
-        }
-        Runtime::Process | Runtime::Containerd if args.allow_nesting == Some(true) => {
-            return Err(origins.error("allow_nesting", "this runtime has no nesting; set --runtime oci"));
-        }
-        Runtime::Process | Runtime::Containerd | Runtime::Qemu if args.allow_save_memory == Some(true) => {
-            return Err(origins.error("allow_save_memory", "only containers of --runtime oci need this"));
-        }
-        Runtime::Process => RuntimeConfig::Process(ProcessConfig { processes, ..ProcessConfig::default() }),
-        Runtime::Oci => {
-            let mut config = OciConfig::default();
-            config.classes = args.runtime_classes.into_iter().flatten().collect();
-            config.images = images()?;
-            config.processes = processes;
-            config.userns = userns;
-            config.host_dirs = host_dirs;
-            config.allow_nesting = args.allow_nesting.unwrap_or_default();
-            config.allow_save_memory = args.allow_save_memory.unwrap_or_default();
-            config.allow_socketcall = args.allow_socketcall.unwrap_or_default();
-            config.host_programs =
-                host_programs.then(|| ProcessConfig { processes, ..ProcessConfig::default() });
-            RuntimeConfig::Oci(config)
-        }
-        Runtime::Containerd => {
-            let defaults = ContainerdConfig::default();
-            RuntimeConfig::Containerd(ContainerdConfig {
-                address: args.containerd_address.unwrap_or(defaults.address),
-                classes: args.runtime_classes.into_iter().flatten().collect(),
-                images: images()?,
-                processes,
-                userns,
-                allow_socketcall: args.allow_socketcall.unwrap_or_default(),
-                ..defaults
-            })
-        }
-        Runtime::Qemu if args.runtime_classes.iter().flatten().next().is_some() => {
-            let problem = "the qemu runtime has only the class qemu; set --runtime oci for others";
-            return Err(origins.error("runtime_classes", problem));
-        }
-        Runtime::Qemu => {
-            let mut config = args.virtual_machines.config();
-            config.containerd_address = args.containerd_address.unwrap_or(config.containerd_address);
-            config.images = images()?;
-            config.processes = processes;
-            RuntimeConfig::Qemu(config)
-        }
-        Runtime::Simulated => RuntimeConfig::Simulated(SimulatedConfig {
-            start_time: args.start_time,
-            failure_rate: args.failure_rate,
-            count: args.count,
-            seed: args.seed,
-        }),
-    };
+    let runtime = runtime_config(&args, &origins)?;
     let capacity = Capacity {
         slots: args.slots.unwrap_or_else(machine::slots),
         cpu_millis: args.cpu.unwrap_or_else(machine::cpu_millis),
@@ -194,6 +120,87 @@ fn resolve(mut args: AgentArgs, globals: &Globals) -> Result<(AgentConfig, Loade
     };
     args.service.traces.resolve(&origins)?;
     Ok((config, Loaded::new(args.service, origins)))
+}
+
+/// The settings of the chosen runtime. A setting that only another runtime would obey is an error.
+fn runtime_config(args: &AgentArgs, origins: &Origins) -> Result<RuntimeConfig, CliError> {
+    let processes = args.processes.unwrap_or(DEFAULT_PROCESSES);
+    if processes == 0 {
+        return Err(origins.error("processes", "processes must be at least 1"));
+    }
+    let userns = args.userns.unwrap_or_default();
+    let runtime = args.runtime.unwrap_or_default();
+    if let Some(key) = args.virtual_machines.unused_by(runtime) {
+        return Err(origins.error(key, "only virtual machines have this setting; set --runtime qemu"));
+    }
+    let host_programs = args.host_programs.unwrap_or_default();
+    if host_programs && matches!(runtime, Runtime::Containerd | Runtime::Qemu) {
+        return Err(origins.error("host_programs", "this runtime runs only images; set --runtime oci"));
+    }
+    let host_dirs = checked_host_dirs(&args.host_dirs, runtime, origins)?;
+    let images = || {
+        let registries = args.registries.clone().config();
+        if registries.credentials.as_deref().is_some_and(is_pipe) {
+            let problem = "a pipe cannot be used, because every pull reads the credentials again; use a file";
+            return Err(origins.error("registry_config", problem));
+        }
+        Ok(ImagesConfig { registries, ..ImagesConfig::default() })
+    };
+    Ok(match runtime {
+        Runtime::Process | Runtime::Qemu if userns => {
+            return Err(origins.error("userns", "only containers have a user namespace; set --runtime oci"));
+        }
+        Runtime::Process | Runtime::Containerd if args.allow_nesting == Some(true) => {
+            return Err(origins.error("allow_nesting", "this runtime has no nesting; set --runtime oci"));
+        }
+        Runtime::Process | Runtime::Containerd | Runtime::Qemu if args.allow_save_memory == Some(true) => {
+            return Err(origins.error("allow_save_memory", "only containers of --runtime oci need this"));
+        }
+        Runtime::Process => RuntimeConfig::Process(ProcessConfig { processes, ..ProcessConfig::default() }),
+        Runtime::Oci => {
+            let mut config = OciConfig::default();
+            config.classes = args.runtime_classes.iter().flatten().cloned().collect();
+            config.images = images()?;
+            config.processes = processes;
+            config.userns = userns;
+            config.host_dirs = host_dirs;
+            config.allow_nesting = args.allow_nesting.unwrap_or_default();
+            config.allow_save_memory = args.allow_save_memory.unwrap_or_default();
+            config.allow_socketcall = args.allow_socketcall.unwrap_or_default();
+            config.host_programs =
+                host_programs.then(|| ProcessConfig { processes, ..ProcessConfig::default() });
+            RuntimeConfig::Oci(config)
+        }
+        Runtime::Containerd => {
+            let defaults = ContainerdConfig::default();
+            RuntimeConfig::Containerd(ContainerdConfig {
+                address: args.containerd_address.clone().unwrap_or(defaults.address),
+                classes: args.runtime_classes.iter().flatten().cloned().collect(),
+                images: images()?,
+                processes,
+                userns,
+                allow_socketcall: args.allow_socketcall.unwrap_or_default(),
+                ..defaults
+            })
+        }
+        Runtime::Qemu if args.runtime_classes.iter().flatten().next().is_some() => {
+            let problem = "the qemu runtime has only the class qemu; set --runtime oci for others";
+            return Err(origins.error("runtime_classes", problem));
+        }
+        Runtime::Qemu => {
+            let mut config = args.virtual_machines.config();
+            config.containerd_address = args.containerd_address.clone().unwrap_or(config.containerd_address);
+            config.images = images()?;
+            config.processes = processes;
+            RuntimeConfig::Qemu(config)
+        }
+        Runtime::Simulated => RuntimeConfig::Simulated(SimulatedConfig {
+            start_time: args.start_time,
+            failure_rate: args.failure_rate,
+            count: args.count,
+            seed: args.seed,
+        }),
+    })
 }
 
 fn checked_host_dirs(

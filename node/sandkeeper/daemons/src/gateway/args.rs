@@ -156,11 +156,11 @@ fn queue_timeout(text: &str) -> Result<Duration, String> {
 }
 
 fn dns_listen(text: &str) -> Result<DnsListen, String> {
-    if text == "off" { Ok(DnsListen::Off) } else { parse::listen_address(text).map(DnsListen::At) }
+    if text == "off" { Ok(DnsListen::Off) } else { Ok(DnsListen::At(parse::listen_address(text)?)) }
 }
 
 fn connections(text: &str) -> Result<NonZeroU16, String> {
-    parse::typed(text, "a number from 1 to 65535")
+    Ok(parse::typed(text, "a number from 1 to 65535")?)
 }
 
 /// A namespace's share must hold the largest body.

@@ -9,7 +9,7 @@ use sandkeeper_cli_base::parse::{self, Entry};
 use sandkeeper_gateway::languages::Languages;
 use sandkeeper_gateway::{CallbackHost, Judge0Config};
 
-use crate::settings::{Origins, SettingsFile};
+use crate::settings::{Origins, SettingsFile, path_value};
 
 /// The settings of the routes under `/judge0`.
 #[derive(Args, Clone, Debug, Default)]
@@ -42,20 +42,17 @@ impl Judge0Args {
         file.value(&mut self.judge0_retention, "judge0_retention", retention);
     }
 
-    /// The key and the value of each setting that is set. A list repeats its key.
+    /// The key and the value of each setting that is set.
     pub fn settings(&self) -> impl Iterator<Item = (&'static str, String)> {
-        let single = [
+        let hosts: Vec<_> = self.judge0_callback_hosts.iter().flatten().map(ToString::to_string).collect();
+        let all = [
             ("judge0_template", self.judge0_template.clone()),
-            (
-                "judge0_languages_file",
-                self.judge0_languages_file.as_ref().map(|path| path.display().to_string()),
-            ),
+            ("judge0_languages_file", self.judge0_languages_file.as_deref().map(path_value)),
+            ("judge0_callback_hosts", (!hosts.is_empty()).then(|| hosts.join(","))),
             ("judge0_allow_network", self.judge0_allow_network.map(|allow| allow.to_string())),
             ("judge0_retention", self.judge0_retention.map(|time| format!("{}ms", time.as_millis()))),
         ];
-        let hosts = self.judge0_callback_hosts.iter().flatten();
-        let hosts = hosts.map(|host| ("judge0_callback_hosts", host.to_string()));
-        single.into_iter().filter_map(|(key, value)| Some((key, value?))).chain(hosts)
+        all.into_iter().filter_map(|(key, value)| Some((key, value?)))
     }
 
     /// Reads the languages file, and returns the settings.

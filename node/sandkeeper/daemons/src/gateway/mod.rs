@@ -17,7 +17,7 @@ use sandkeeper_cli_base::error::CliError;
 use sandkeeper_cli_base::token_file::TokenFile;
 use sandkeeper_cli_base::{parse, roles, text_file};
 use sandkeeper_client::{Client, Code, v1};
-use sandkeeper_gateway::{Config, DnsListener, Gateway, Monitor, SigningKey, SshConfig, SshListener};
+use sandkeeper_gateway::{Config, DnsListener, Gateway, Monitor, SigningKey, SshListener};
 use sandkeeper_pki::CertificateInfo;
 use sandkeeper_telemetry::endpoint::Endpoint;
 use sandkeeper_transport::tls::HttpsCertificate;
@@ -26,7 +26,7 @@ use tokio::time::sleep;
 use self::args::DnsListen;
 pub use self::args::{GatewayArgs, domain};
 pub use self::judge0::Judge0Args;
-pub use self::ssh::SshArgs;
+pub use self::ssh::{SshArgs, SshSettings};
 use crate::reload::{Loaded, Reload};
 use crate::service;
 use crate::settings::{self, Origins};
@@ -51,7 +51,9 @@ const HOW_TO_AUTHENTICATE: &str = "create a token with `sandkeeper token create 
 /// Runs a gateway until it receives a signal.
 pub async fn run(mut args: GatewayArgs, mut globals: Globals) -> Result<(), CliError> {
     let reload = Reload::listen(args.config.as_deref())?;
-    let given = (args.clone(), globals.clone());
+    // A reload must start from the flags alone, or the file's earlier values would override its new ones.
+    let given_args = args.clone();
+    let given_globals = globals.clone();
     let origins = read_settings(&mut args, &mut globals)?;
     let (client, key) = credentials(&args, &globals, &origins)?;
     let certificate = certificate(&args, &origins)?;
@@ -70,9 +72,10 @@ pub async fn run(mut args: GatewayArgs, mut globals: Globals) -> Result<(), CliE
     let stop = service::start(&args.service)?;
     args.audit.start(&args.service)?;
     config.open_files = getrlimit(Resource::RLIMIT_NOFILE).ok().map(|(soft, _)| soft);
-    let read = move || Ok(((), read_again(given.0.clone(), given.1.clone())?));
+    let read = move || Ok(((), read_again(given_args.clone(), given_globals.clone())?));
     let _reloads = reload.spawn(loaded(&args, &globals, origins), &[], read, drop);
 
+    // All ports are bound before the wait for the cluster, so that one in use is reported at once.
     let address = args.listen.unwrap_or(DEFAULT_LISTEN);
     let listener = sandkeeper_transport::bind(address).await.map_err(|error| {
         anyhow!("cannot listen on {address}: {error}; choose another address with --listen")
@@ -157,8 +160,8 @@ async fn bind_dns(setting: Option<DnsListen>) -> Result<Option<DnsListener>, Cli
     Ok(Some(listener))
 }
 
-async fn bind_ssh(settings: Option<(SocketAddr, SshConfig)>) -> Result<Option<SshListener>, CliError> {
-    let Some((address, config)) = settings else { return Ok(None) };
+async fn bind_ssh(settings: Option<SshSettings>) -> Result<Option<SshListener>, CliError> {
+    let Some(SshSettings { address, config }) = settings else { return Ok(None) };
     let open_signup = config.signup_quota.is_some();
     let listener = SshListener::bind(address, config).await.map_err(|error| {
         anyhow!("cannot serve SSH on {address}: {error}; choose another address with --ssh-listen")
@@ -198,6 +201,7 @@ fn read_again(mut args: GatewayArgs, mut globals: Globals) -> Result<Loaded, Cli
     let origins = read_settings(&mut args, &mut globals)?;
     certificate(&args, &origins)?;
     args.service.traces.resolve(&origins)?;
+    // A pipe cannot be read a second time.
     if !secret_files(&args, &globals).any(|(_, path)| text_file::is_stream(path)) {
         credentials(&args, &globals, &origins)?;
         args.ssh.config(&origins)?;

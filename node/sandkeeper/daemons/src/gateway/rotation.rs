@@ -36,11 +36,15 @@ pub(super) async fn follow(
             };
             let pause = if kept.is_ok() { REPEAT_INTERVAL } else { RETRY_INTERVAL };
             let secret = timeout(pause, rotated).await.ok();
-            if let (Some(secret), Some(key)) = (&secret, &mut derived) {
+            if let Some(secret) = &secret
+                && let Some(key) = &mut derived
+            {
                 *key = SigningKey::from_secret(secret.as_bytes());
             }
             kept = keep(&gateway, derived.as_ref()).await;
-            if let (Some(_), Err(error)) = (&secret, &kept) {
+            if secret.is_some()
+                && let Err(error) = &kept
+            {
                 tracing::warn!(
                     %error,
                     "the previous signing key stays in use, but the next restart may end all issued tokens; restart \

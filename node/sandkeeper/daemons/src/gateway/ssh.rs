@@ -12,7 +12,7 @@ use sandkeeper_cli_base::text_file;
 use sandkeeper_client::v1;
 use sandkeeper_gateway::{HostKey, SshConfig};
 
-use crate::settings::{Origins, SettingsFile};
+use crate::settings::{Origins, SettingsFile, path_value};
 
 const DEFAULT_LISTEN: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 7604);
 const DEFAULT_SIGNUP_BOXES: u64 = 3;
@@ -80,6 +80,13 @@ pub struct SshArgs {
     ssh_signup_storage: Option<u64>,
 }
 
+/// The checked settings.
+#[derive(Debug)]
+pub struct SshSettings {
+    pub address: SocketAddr,
+    pub config: SshConfig,
+}
+
 impl SshArgs {
     /// Fills the settings that no flag or variable has set.
     pub(super) fn fill_from(&mut self, file: &mut SettingsFile) {
@@ -104,7 +111,7 @@ impl SshArgs {
         let all = [
             ("ssh_template", self.ssh_template.as_ref().map(|it| format!("{}/{}", it.namespace, it.name))),
             ("ssh_listen", self.ssh_listen.map(|address| address.to_string())),
-            ("ssh_host_key_file", self.ssh_host_key_file.as_ref().map(|path| path.display().to_string())),
+            ("ssh_host_key_file", self.ssh_host_key_file.as_deref().map(path_value)),
             ("idle_timeout", self.idle_timeout.map(|time| format!("{}ms", time.as_millis()))),
             ("idle_action", self.idle_action.map(action).map(str::to_owned)),
             ("ssh_login_rate", self.ssh_login_rate.map(|count| count.to_string())),
@@ -125,13 +132,15 @@ impl SshArgs {
     }
 
     /// Checks the settings, and returns them with the address to listen on. `None`: SSH is off.
-    pub fn config(&self, origins: &Origins) -> Result<Option<(SocketAddr, SshConfig)>, CliError> {
+    pub fn config(&self, origins: &Origins) -> Result<Option<SshSettings>, CliError> {
         let mut keys = self.settings().map(|(key, _)| key);
         let Some(template) = self.ssh_template.clone() else {
             return keys.next().map_or(Ok(None), |key| Err(origins.error(key, "needs --ssh-template")));
         };
         // An explicit `false` closes the signup for a while, and may leave its settings in place.
-        if let (None, Some(key)) = (self.ssh_open_signup, keys.find(|key| key.starts_with("ssh_signup_"))) {
+        if self.ssh_open_signup.is_none()
+            && let Some(key) = keys.find(|key| key.starts_with("ssh_signup_"))
+        {
             return Err(origins.error(key, "needs --ssh-open-signup"));
         }
         let mut config = SshConfig::new(template);
@@ -150,7 +159,7 @@ impl SshArgs {
         });
         let host_key = self.ssh_host_key_file.as_deref().map(read_host_key).transpose();
         config.host_key = host_key.map_err(|problem| origins.error("ssh_host_key_file", problem))?;
-        Ok(Some((self.ssh_listen.unwrap_or(DEFAULT_LISTEN), config)))
+        Ok(Some(SshSettings { address: self.ssh_listen.unwrap_or(DEFAULT_LISTEN), config }))
     }
 }
 
@@ -182,7 +191,7 @@ pub(super) fn pool_size(text: &str) -> Result<NonZeroU32, String> {
 }
 
 fn positive(text: &str) -> Result<NonZeroU32, String> {
-    parse::typed(text, "a positive number")
+    Ok(parse::typed(text, "a positive number")?)
 }
 
 #[cfg(test)]
@@ -204,13 +213,17 @@ mod tests {
     #[test]
     fn dev_can_pass_every_setting_on() {
         let given = parsed(
-            "--ssh-template=team/box --ssh-listen=127.0.0.1:22 --ssh-host-key-file=key --idle-timeout=90s \
+            "--ssh-template=team/box --ssh-listen=127.0.0.1:22 --ssh-host-key-file=/key --idle-timeout=90s \
              --idle-action=stop --ssh-login-rate=5 --ssh-open-signup --ssh-signup-rate=6 --ssh-signup-boxes=7 \
              --ssh-signup-cpu=1.5 --ssh-signup-memory=1GiB --ssh-signup-storage=2GiB --ssh-max-connections=99",
         )
         .unwrap();
-        let flags = given.settings().map(|(key, value)| format!("--{}={value}", key.replace('_', "-")));
-        let passed = parsed(&flags.collect::<Vec<_>>().join(" ")).unwrap();
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("gateway.toml");
+        let lines: Vec<_> = given.settings().map(|(key, value)| format!("{key} = '{value}'")).collect();
+        std::fs::write(&file, lines.join("\n")).unwrap();
+        let mut passed = SshArgs::default();
+        crate::settings::read(Some(&file), |file| passed.fill_from(file)).unwrap();
         assert_eq!(format!("{passed:?}"), format!("{given:?}"));
     }
 

@@ -36,7 +36,7 @@ use self::queue::{Lane, Queue};
 const QUEUE_BYTES: usize = 4 << 20;
 /// How long an exiting process waits for its last lines to be written.
 const EXIT_FLUSH: Duration = Duration::from_secs(2);
-/// The same after a panic, which may abort the process, and after a second signal.
+/// How long it waits after a panic, which may abort the process, and after a second signal.
 const BRIEF_FLUSH: Duration = Duration::from_millis(200);
 
 /// By [`Lane`].

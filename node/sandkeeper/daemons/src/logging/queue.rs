@@ -60,8 +60,11 @@ impl<'a> Queue<'a> {
 
     /// Queues a line without waiting for the output.
     pub fn push_to(&self, lane: Lane, line: Vec<u8>) {
-        let (state, lane) = (&mut *self.state.lock(), lane as usize);
-        while state.bytes[lane] + line.len() > self.limit_bytes && state.pop(lane).is_some() {
+        let state = &mut *self.state.lock();
+        let lane = lane as usize;
+        // A line that exceeds the limit by itself is still queued.
+        while state.bytes[lane] + line.len() > self.limit_bytes && !state.lines[lane].is_empty() {
+            state.pop(lane);
             self.dropped[lane].fetch_add(1, Ordering::Relaxed);
         }
         state.bytes[lane] += line.len();
@@ -121,7 +124,7 @@ impl State {
     }
 }
 
-/// Like `write_all`, but also waits for an output in non-blocking mode.
+/// Writes the whole line. Unlike `write_all`, it waits for an output in non-blocking mode.
 fn write_line(output: &mut impl Write, mut line: &[u8]) -> io::Result<()> {
     while !line.is_empty() {
         match output.write(line) {

@@ -31,16 +31,26 @@ const SHORTEST_VOLUME_SETTING: Duration = Duration::from_secs(1);
 /// The keys that a reload applies, beside the log level.
 const RELOADED_KEYS: &[&str] = &["user_create_rate", "user_request_rate", "user_concurrency", "user_streams"];
 
+/// One reading of all settings.
+struct Resolved {
+    config: Config,
+    joining: Joining,
+    audit: AuditArgs,
+    loaded: Loaded,
+}
+
 /// Runs a control node until it receives a signal.
 pub async fn run(mut args: ServerArgs, globals: &Globals) -> Result<(), CliError> {
     args.api_servers = globals.servers.iter().map(|server| Some(server.trim().to_owned())).collect();
     let reload = Reload::listen(args.config.as_deref())?;
-    let (config, joining, audit, loaded) = resolve(args.clone())?;
+    let Resolved { config, joining, audit, loaded } = resolve(args.clone())?;
     let token = service::start(&loaded.service)?;
     audit.start(&loaded.service)?;
     loaded.traces()?.start("server", &config.name)?;
     let limits = config.user_limits.clone();
-    let read = move || resolve(args.clone()).map(|(config, .., loaded)| (config.user_limits.get(), loaded));
+    let read = move || {
+        resolve(args.clone()).map(|Resolved { config, loaded, .. }| (config.user_limits.get(), loaded))
+    };
     let _reloads = reload.spawn(loaded, RELOADED_KEYS, read, move |new| limits.set(new));
     let Some(_renewal) = token.run_until_cancelled(joining.start(&config)).await.transpose()? else {
         return Ok(());
@@ -49,7 +59,7 @@ pub async fn run(mut args: ServerArgs, globals: &Globals) -> Result<(), CliError
 }
 
 /// Builds the configuration: flags and variables override the file, which overrides defaults.
-fn resolve(mut args: ServerArgs) -> Result<(Config, Joining, AuditArgs, Loaded), CliError> {
+fn resolve(mut args: ServerArgs) -> Result<Resolved, CliError> {
     let origins = settings::read(args.config.take().as_deref(), |file| args.fill_from(file))?;
     let joining = Joining::new(&args, &origins)?;
     let backups = backups::schedule(&args, &origins)?;
@@ -150,8 +160,9 @@ fn resolve(mut args: ServerArgs) -> Result<(Config, Joining, AuditArgs, Loaded),
         )?,
         volume_scrub_period: args.volume_scrub_period.unwrap_or(config::DEFAULT_VOLUME_SCRUB_PERIOD),
     };
+    // A reload must reject these too, although they apply only at the start.
     args.service.traces.resolve(&origins)?;
-    Ok((config, joining, args.audit, Loaded::new(args.service, origins)))
+    Ok(Resolved { config, joining, audit: args.audit, loaded: Loaded::new(args.service, origins) })
 }
 
 /// Parsed here and not by clap, whose error would repeat a URL that wrongly contains credentials.
@@ -161,5 +172,5 @@ fn store_url(text: &str) -> Result<StoreUrl, CliError> {
 
 /// Checks the settings without starting a node. Blocks.
 pub fn check_settings(args: ServerArgs) -> Result<Config, CliError> {
-    Ok(resolve(args)?.0)
+    Ok(resolve(args)?.config)
 }

@@ -11,7 +11,7 @@ struct Line {
 
 fn resolved(line: &[&str]) -> Result<Config, CliError> {
     let Line { args } = Line::try_parse_from([&["server"], line].concat()).unwrap();
-    resolve(args).map(|(config, ..)| config)
+    resolve(args).map(|resolved| resolved.config)
 }
 
 fn file(text: &str) -> (tempfile::TempDir, String) {

@@ -17,12 +17,12 @@ type Value<'a> = Spanned<DeValue<'a>>;
 
 /// What a settings file has set.
 #[derive(Debug, Default)]
-pub(super) struct Found {
+pub(super) struct FileValues {
     /// The file and line of each setting that the file has filled.
     pub(super) places: BTreeMap<&'static str, String>,
     /// The parsed values of those settings, as text that is only compared.
     pub(super) values: BTreeMap<&'static str, String>,
-    /// The same for the keys that a flag or variable overrides.
+    /// The parsed values of the keys that a flag or variable overrides.
     pub(super) overridden: BTreeMap<&'static str, String>,
 }
 
@@ -33,11 +33,26 @@ pub struct SettingsFile<'a> {
     /// The keys that nothing has taken yet, as written.
     unread: Vec<(String, Value<'a>)>,
     valid_keys: Vec<&'static str>,
-    /// The keys inside tables such as `[labels]`, with the table and whether the value is a string.
-    table_keys: Vec<(&'static str, Spanned<String>, bool)>,
-    found: Found,
-    /// The error in the earliest line, with its offset in the text.
-    error: Option<(usize, String)>,
+    table_keys: Vec<TableKey>,
+    found: FileValues,
+    /// Keys are taken in the order of the code, but the user is shown the error in the earliest line.
+    first_error: Option<KeyError>,
+}
+
+/// A key inside a table such as `[labels]`.
+struct TableKey {
+    table: &'static str,
+    key: Spanned<String>,
+    has_string_value: bool,
+}
+
+/// An invalid key or value.
+#[derive(Debug, thiserror::Error)]
+#[error("{message}")]
+pub(super) struct KeyError {
+    /// The position in the file's text.
+    offset: usize,
+    message: String,
 }
 
 impl<'a> SettingsFile<'a> {
@@ -53,17 +68,25 @@ impl<'a> SettingsFile<'a> {
             }
         }
         unread.sort_by_key(|(_, value)| value.span().start);
-        let (valid_keys, table_keys, found, error) = Default::default();
-        Self { path, text, unread, valid_keys, table_keys, found, error }
+        Self {
+            path,
+            text,
+            unread,
+            valid_keys: Vec::new(),
+            table_keys: Vec::new(),
+            found: FileValues::default(),
+            first_error: None,
+        }
     }
 
     /// A string or a number: `cpu = 2` means the same as `cpu = "2"`.
-    pub fn value<T: Debug>(
+    pub fn value<T: Debug, E: Into<String>>(
         &mut self,
         setting: &mut Option<T>,
         key: &'static str,
-        parse: fn(&str) -> Result<T, String>,
+        parse: fn(&str) -> Result<T, E>,
     ) {
+        let parse = |text: &str| parse(text).map_err(Into::<String>::into);
         self.fill(setting, key, |_, value| match value.get_ref() {
             DeValue::String(text) => parse(text),
             DeValue::Integer(number) => match i128::from_str_radix(number.as_str(), number.radix()) {
@@ -82,7 +105,7 @@ impl<'a> SettingsFile<'a> {
 
     /// A boolean, in any spelling of the flag.
     pub fn boolean(&mut self, setting: &mut Option<bool>, key: &'static str) {
-        self.fill(setting, key, |file, value| parse::boolean(&file.as_typed(value)?));
+        self.fill(setting, key, |file, value| Ok(parse::boolean(&file.as_typed(value)?)?));
     }
 
     /// A path, relative to the file's directory. A pipe has none, so its paths are relative to the working directory.
@@ -100,16 +123,16 @@ impl<'a> SettingsFile<'a> {
         let dir = self.path.parent().filter(|dir| !is_descriptor(dir)).unwrap_or(Path::new(""));
         self.fill(setting, key, |_, value| {
             let path = value.get_ref().as_str().ok_or("expected a path in quotes")?;
-            if words.contains(&path) { Ok(path.into()) } else { parse::not_stdin(dir.join(path)) }
+            if words.contains(&path) { Ok(path.into()) } else { Ok(parse::not_stdin(dir.join(path))?) }
         });
     }
 
     /// A list of strings, or one string with commas.
-    pub fn list<T: Debug>(
+    pub fn list<T: Debug, E: Into<String>>(
         &mut self,
         setting: &mut Vec<Entry<T>>,
         key: &'static str,
-        parse: fn(&str) -> Result<T, String>,
+        parse: fn(&str) -> Result<T, E>,
     ) {
         if let Some(value) = self.take(key, key) {
             let entries = self.entries(key, &value, parse);
@@ -131,11 +154,11 @@ impl<'a> SettingsFile<'a> {
                             self.fail(item.span().start, &format!("{key}.{name}"), &problem);
                         }
                     }
-                    self.table_keys.push((
-                        key,
-                        Spanned::new(name.span(), name.to_string()),
-                        item.get_ref().is_str(),
-                    ));
+                    self.table_keys.push(TableKey {
+                        table: key,
+                        key: Spanned::new(name.span(), name.to_string()),
+                        has_string_value: item.get_ref().is_str(),
+                    });
                 }
             }
             _ => entries = self.entries(key, &value, parse::pair),
@@ -144,24 +167,25 @@ impl<'a> SettingsFile<'a> {
     }
 
     /// What the file has set, or else the first error in the file.
-    pub(super) fn finish(mut self) -> Result<Found, String> {
+    pub(super) fn finish(mut self) -> Result<FileValues, KeyError> {
         if let Some((key, value)) = std::mem::take(&mut self.unread).first() {
             self.fail(value.span().start, key, &format!("unknown key; {}", self.suggestion(key)));
         }
         // In TOML, a setting that is appended to a file becomes part of the last table.
-        for (table, key, is_string) in std::mem::take(&mut self.table_keys) {
+        for TableKey { table, key, has_string_value } in std::mem::take(&mut self.table_keys) {
             let offset = key.span().start;
             if self.valid_keys.contains(&key.get_ref().as_str()) {
                 let problem = format!("it is inside [{table}], so it is not the setting `{key}`");
                 let advice = "if you meant the setting, move it above the first table";
-                if is_string {
+                // A quoted value may well be a label of that name.
+                if has_string_value {
                     note(format!("warning: {}: key `{key}`: {problem}; {advice}", self.place(offset)));
                 } else {
                     self.fail(offset, key.get_ref(), &format!("{problem}; {advice}, or quote the value"));
                 }
             }
         }
-        self.error.map_or(Ok(self.found), |(_, error)| Err(error))
+        self.first_error.map_or(Ok(self.found), Err)
     }
 
     fn suggestion(&self, key: &str) -> String {
@@ -188,6 +212,7 @@ impl<'a> SettingsFile<'a> {
         found.into_iter().next().map(|(_, value)| value)
     }
 
+    /// Converts the value of `key`, if the file has it. An overridden value is checked too, so that it cannot fail later.
     fn fill<T: Debug>(
         &mut self,
         setting: &mut Option<T>,
@@ -226,19 +251,19 @@ impl<'a> SettingsFile<'a> {
         }
     }
 
-    fn entries<T>(
+    fn entries<T, E: Into<String>>(
         &mut self,
         key: &str,
         value: &Value,
-        parse: fn(&str) -> Result<T, String>,
+        parse: fn(&str) -> Result<T, E>,
     ) -> Vec<Entry<T>> {
         let items = value.get_ref().as_array().map_or(std::slice::from_ref(value), |items| &items[..]);
         let mut entries = Vec::new();
         for (index, item) in items.iter().enumerate() {
             let text = item.get_ref().as_str().ok_or_else(|| "expected a string".to_owned());
-            match text
-                .and_then(|text| text.split(',').map(parse::entry(parse)).collect::<Result<Vec<_>, _>>())
-            {
+            match text.and_then(|text| {
+                text.split(',').map(parse::entry(parse)).collect::<Result<Vec<_>, _>>().map_err(Into::into)
+            }) {
                 Ok(parsed) => entries.extend(parsed),
                 Err(problem) => {
                     let key =
@@ -262,8 +287,9 @@ impl<'a> SettingsFile<'a> {
 
     /// Records an error, unless an earlier line has one.
     fn fail(&mut self, offset: usize, key: &str, problem: &str) {
-        if self.error.as_ref().is_none_or(|(earlier, _)| offset < *earlier) {
-            self.error = Some((offset, format!("{}: key `{key}`: {problem}", self.place(offset))));
+        if self.first_error.as_ref().is_none_or(|earlier| offset < earlier.offset) {
+            let message = format!("{}: key `{key}`: {problem}", self.place(offset));
+            self.first_error = Some(KeyError { offset, message });
         }
     }
 

@@ -15,7 +15,7 @@ use sandkeeper_cli_base::text_file::{self, TooLarge};
 use sandkeeper_transport::address::{Address, AddressError};
 use toml::de::DeTable;
 
-use self::file::Found;
+use self::file::FileValues;
 pub use self::file::SettingsFile;
 
 /// The largest settings file. The parser can need 600 times as much memory.
@@ -41,7 +41,7 @@ pub fn read(path: Option<&Path>, fill: impl FnOnce(&mut SettingsFile)) -> Result
     let table = DeTable::parse(&text).map_err(|error| syntax_error(path, &text, &error))?;
     let mut file = SettingsFile::new(path, &text, table.into_inner());
     fill(&mut file);
-    Ok(Origins(file.finish().map_err(anyhow::Error::msg)?))
+    Ok(Origins(file.finish().map_err(anyhow::Error::new)?))
 }
 
 fn syntax_error(path: &Path, text: &str, error: &toml::de::Error) -> CliError {
@@ -70,17 +70,17 @@ fn syntax_error(path: &Path, text: &str, error: &toml::de::Error) -> CliError {
 
 /// The settings that came from the settings file, each with its line.
 #[derive(Debug, Default)]
-pub struct Origins(Found);
+pub struct Origins(FileValues);
 
 impl Origins {
     /// A usage error about the setting `key`, which says where it was set.
     pub fn error(&self, key: &str, problem: impl Display) -> CliError {
-        CliError::Usage(format!("{}: {problem}", self.of(key)))
+        CliError::Usage(format!("{}: {problem}", self.place(key)))
     }
 
     /// Prints a warning about the setting `key`. Logging has not started yet.
     pub fn warn(&self, key: &str, problem: impl Display) {
-        note(format!("warning: {}: {problem}", self.of(key)));
+        note(format!("warning: {}: {problem}", self.place(key)));
     }
 
     /// Checks an address of `join` or `servers`. These have always read `::1:7600` as `[::1]:7600`.
@@ -108,7 +108,8 @@ impl Origins {
         now.keys().copied().filter(|key| now.get(key) != earlier.get(key)).collect()
     }
 
-    fn of(&self, key: &str) -> String {
+    /// Names the line or the flag that has set `key`.
+    fn place(&self, key: &str) -> String {
         match self.0.places.get(key) {
             Some(place) => format!("{place}: key `{key}`"),
             None => format!("--{} or SANDKEEPER_{}", key.replace('_', "-"), key.to_uppercase()),
@@ -125,6 +126,11 @@ pub fn required<T>(value: Option<T>, name: &str) -> Result<T, CliError> {
             "`{name}` is not set; set --{flag}, SANDKEEPER_{env}, or `{name}` in the settings file"
         ))
     })
+}
+
+/// Spells a path for a settings file, in which a relative one would start at the file's directory.
+pub(crate) fn path_value(path: &Path) -> String {
+    std::path::absolute(path).as_deref().unwrap_or(path).display().to_string()
 }
 
 /// The arguments of a service that has only `--config`. It does not have this process's environment.

@@ -25,10 +25,10 @@ impl DevArgs {
 
     /// The subnet that the agents share.
     pub(super) fn subnet(&self) -> Ipv4Net {
-        self.network_subnet.unwrap_or(DEFAULT_SUBNET)
+        self.agent.network_subnet.unwrap_or(DEFAULT_SUBNET)
     }
 
-    /// Whether --agent-config has this setting, which a flag for the agents would override.
+    /// Whether --agent-config has this setting, which the settings of `dev` would override.
     pub(super) fn file_sets(&self, key: &str) -> bool {
         self.site.agent.contains_key(key)
     }
@@ -43,7 +43,7 @@ impl DevArgs {
             self.slots = Some((total / u64::from(self.agents.max(1))).clamp(MIN_SLOTS, MAX_SLOTS));
         }
         if !self.site.proxy.is_empty() {
-            self.network_proxy.get_or_insert_with(|| self.site.proxy.clone());
+            self.agent.network_proxy.get_or_insert_with(|| self.site.proxy.clone());
         }
         let Some(ExtraSettings { path, args, .. }) = extra else { return Ok(()) };
         if self.agents > 1 && self.file_sets("listen_http") {
@@ -52,12 +52,13 @@ impl DevArgs {
             ));
         }
         self.agent_file = Some(path);
+        // The agents read the file themselves. `dev` needs these settings for its checks, and to divide the subnet.
         self.runtime = self.runtime.or(args.runtime);
-        self.network_nat |= args.network_nat.unwrap_or_default();
-        self.network_subnet = self.network_subnet.or(args.network_subnet);
-        self.containerd_address = self.containerd_address.take().or(args.containerd_address);
-        if self.runtime_classes.is_empty() {
-            self.runtime_classes.extend(args.runtime_classes.into_iter().flatten());
+        self.agent.network_nat |= args.network_nat.unwrap_or_default();
+        self.agent.network_subnet = self.agent.network_subnet.or(args.network_subnet);
+        self.agent.containerd_address = self.agent.containerd_address.take().or(args.containerd_address);
+        if self.agent.runtime_classes.is_empty() {
+            self.agent.runtime_classes.extend(args.runtime_classes.into_iter().flatten());
         }
         let machines = &mut self.virtual_machines;
         machines.qemu = machines.qemu.take().or(args.virtual_machines.qemu);
@@ -67,10 +68,10 @@ impl DevArgs {
 
     /// Prints the remedy if sandboxes will not get the egress that --network-nat asks for. Blocks.
     pub(super) fn warn_of_blocked_egress(&self) {
-        if !self.network_nat {
+        if !self.agent.network_nat {
             return;
         }
-        if self.network_proxy.is_none() {
+        if self.agent.network_proxy.is_none() {
             self.site.warn_of_unused_proxy();
         }
         // Without root, no packet is forwarded.

@@ -39,6 +39,33 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The most concurrent terminate calls.
 const CONCURRENT_TERMINATES: usize = 32;
 
+/// A process of the cluster, as the banner shows it.
+#[derive(Debug)]
+pub struct ProcessRow {
+    name: String,
+    pid: String,
+    address: String,
+    /// A control node's Raft state, `unreachable` or `agent`.
+    role: String,
+}
+
+impl ProcessRow {
+    pub fn is_leader(&self) -> bool {
+        self.role == "leader"
+    }
+
+    pub fn into_cells(self) -> Vec<String> {
+        vec![self.name, self.pid, self.address, self.role]
+    }
+}
+
+/// Why a wait for a process to become ready has failed.
+enum NotReady {
+    TimedOut,
+    /// Any process of the cluster, which need not be the awaited one.
+    Exited(Exit),
+}
+
 /// A cluster on this machine.
 #[derive(Debug)]
 pub struct Cluster {
@@ -62,12 +89,12 @@ impl Cluster {
         layout.security.prepare(layout.identities())?;
         let client = layout.security.admin().servers(layout.servers()).build()?;
         let clients = client.on_each_server().into_iter();
-        let watched = |(place, (_, client)): (&NodeLayout, (String, Client))| NodeProbe {
-            name: place.name.clone(),
+        let probe = |(node, (_, client)): (&NodeLayout, (String, Client))| NodeProbe {
+            name: node.name.clone(),
             client,
-            http: place.http,
+            http: node.http,
         };
-        let nodes = layout.nodes.iter().zip(clients).map(watched).collect();
+        let nodes = layout.nodes.iter().zip(clients).map(probe).collect();
         Ok(Self { layout, launcher, client, nodes, token: None, api_key: None, was_ready: false })
     }
 
@@ -94,7 +121,7 @@ impl Cluster {
             self.launcher.start(&self.layout.server_program(node))?;
         }
         for agent in &self.layout.agents {
-            self.launcher.start(&self.layout.agent_program(agent))?;
+            self.launcher.start(&self.layout.agent_program(agent)?)?;
         }
         self.until_ready().await?;
         warm_pools::refill(&self.client).await?;
@@ -109,17 +136,17 @@ impl Cluster {
             Ok(api_key) => {
                 self.launcher.start(&gateway::program(&self.layout))?;
                 let outcome = tokio::select! {
-                    ready = timeout(READY_DEADLINE, gateway::until_ready(&self.layout)) => ready.map_err(|_| None),
-                    exit = self.launcher.unexpected_exit() => Err(Some(exit)),
+                    ready = timeout(READY_DEADLINE, gateway::until_ready(&self.layout)) => ready.map_err(|_| NotReady::TimedOut),
+                    exit = self.launcher.unexpected_exit() => Err(NotReady::Exited(exit)),
                 };
                 match outcome {
                     Ok(()) => {
                         self.api_key = Some(api_key);
                         return Ok(began.elapsed());
                     }
-                    Err(Some(exit)) if exit.name == gateway::NAME => self.exit_report(&exit),
-                    Err(Some(exit)) => return Err(self.died(&exit)),
-                    Err(None) => {
+                    Err(NotReady::Exited(exit)) if exit.name == gateway::NAME => self.exit_report(&exit),
+                    Err(NotReady::Exited(exit)) => return Err(self.died(&exit)),
+                    Err(NotReady::TimedOut) => {
                         self.launcher.kill(gateway::NAME).await;
                         format!("it did not become ready; see {}", self.launcher.log(gateway::NAME).display())
                     }
@@ -162,8 +189,8 @@ impl Cluster {
             spinner.tick();
         });
         let outcome = tokio::select! {
-            ready = timeout(READY_DEADLINE, ready) => ready.map_err(|_| None),
-            exit = self.launcher.unexpected_exit() => Err(Some(exit)),
+            ready = timeout(READY_DEADLINE, ready) => ready.map_err(|_| NotReady::TimedOut),
+            exit = self.launcher.unexpected_exit() => Err(NotReady::Exited(exit)),
         };
         spinner.finish_and_clear();
         match outcome {
@@ -171,8 +198,8 @@ impl Cluster {
                 self.was_ready = true;
                 Ok(())
             }
-            Err(Some(exit)) => Err(self.died(&exit)),
-            Err(None) => Err(CliError::Failed(anyhow!(
+            Err(NotReady::Exited(exit)) => Err(self.died(&exit)),
+            Err(NotReady::TimedOut) => Err(CliError::Failed(anyhow!(
                 "the cluster is not ready after {} s: {last}; see the logs in {}",
                 READY_DEADLINE.as_secs(),
                 self.layout.logs().display()
@@ -193,8 +220,8 @@ impl Cluster {
         }
         let is_gateway = exit.name == gateway::NAME;
         let program =
-            if is_gateway { gateway::program(&self.layout) } else { self.layout.program(&exit.name) };
-        let goes_on = if is_gateway {
+            if is_gateway { gateway::program(&self.layout) } else { self.layout.program(&exit.name)? };
+        let consequence = if is_gateway {
             "only HTTP clients and the console need the gateway".to_owned()
         } else if self.layout.agents.contains(&exit.name) {
             "the agent's sandboxes keep running, and it reattaches to them when it restarts".to_owned()
@@ -202,7 +229,7 @@ impl Cluster {
             format!("{left} of {nodes} control nodes are running, which is a majority")
         };
         Ok(format!(
-            "{}\nThe cluster is still available: {goes_on}. To restart {}:\n  {} {}",
+            "{}\nThe cluster is still available: {consequence}. To restart {}:\n  {} {}",
             self.exit_report(&exit),
             exit.name,
             program_name(),
@@ -230,16 +257,16 @@ impl Cluster {
         let lines = self.launcher.last_lines(&exit.name);
         let lines: String = lines.lines().flat_map(|line| ["\n  ", line]).collect();
         let pid = exit.pid.map_or_else(String::new, |pid| format!(", pid {pid},"));
-        format!("{}{pid} exited ({}); last lines of {}:{lines}", exit.name, exit.how(), log.display())
+        format!("{}{pid} exited ({}); last lines of {}:{lines}", exit.name, exit.status_text(), log.display())
     }
 
-    /// Each process's name, PID, address and role.
-    pub async fn rows(&self) -> Vec<Vec<String>> {
+    /// The control nodes, and then the agents. Waits briefly for a leader.
+    pub async fn rows(&self) -> Vec<ProcessRow> {
         let began = Instant::now();
         loop {
-            let rows = self.look().await;
+            let rows = self.current_rows().await;
             // On a busy machine, an election may be in progress.
-            let leaders = rows.iter().filter(|row| row[3] == "leader").count();
+            let leaders = rows.iter().filter(|row| row.is_leader()).count();
             if leaders == 1 || began.elapsed() > ELECTION_TIMEOUT {
                 return rows;
             }
@@ -249,29 +276,39 @@ impl Cluster {
 
     /// The leader's name.
     pub async fn leader(&self) -> Result<String, CliError> {
-        let row = self.rows().await.into_iter().find(|row| row[3] == "leader");
-        Ok(row.context("the cluster has no leader")?.swap_remove(0))
+        let row = self.rows().await.into_iter().find(ProcessRow::is_leader);
+        Ok(row.context("the cluster has no leader")?.name)
     }
 
-    async fn look(&self) -> Vec<Vec<String>> {
+    async fn current_rows(&self) -> Vec<ProcessRow> {
         let pid = |name: &str| {
             self.launcher.pid(name).map_or_else(|| human::NONE.to_owned(), |pid| pid.to_string())
         };
         let mut rows = Vec::new();
         let statuses = join_all(self.nodes.iter().map(NodeProbe::status)).await;
         for (node, status) in self.layout.nodes.iter().zip(statuses) {
-            let state = status.map_or_else(|_| "unreachable".to_owned(), |status| status.state);
-            rows.push(vec![node.name.clone(), pid(&node.name), node.api.to_string(), state]);
+            let role = status.map_or_else(|_| "unreachable".to_owned(), |status| status.state);
+            rows.push(ProcessRow {
+                name: node.name.clone(),
+                pid: pid(&node.name),
+                address: node.api.to_string(),
+                role,
+            });
         }
         let agents = self.layout.agents.iter();
-        rows.extend(agents.map(|id| vec![id.clone(), pid(id), human::NONE.to_owned(), "agent".to_owned()]));
+        rows.extend(agents.map(|id| ProcessRow {
+            name: id.clone(),
+            pid: pid(id),
+            address: human::NONE.to_owned(),
+            role: "agent".to_owned(),
+        }));
         rows
     }
 
     /// The banner of a running cluster.
     pub async fn welcome(&self, took: Duration, has_templates: bool) -> Result<String, CliError> {
         let layout = &self.layout;
-        let mut rows = self.rows().await;
+        let mut rows: Vec<_> = self.rows().await.into_iter().map(ProcessRow::into_cells).collect();
         for (row, node) in rows.iter_mut().zip(&layout.nodes) {
             row.push(format!("http://{}", node.http));
         }
@@ -320,6 +357,7 @@ impl Cluster {
             note(format!("cannot terminate the sandboxes through the cluster: {error}"));
         }
         let agents = self.layout.agents.clone();
+        // Agents stop first, while they can still report to the control nodes.
         self.launcher.stop(|name| agents.iter().any(|agent| agent == name)).await;
         self.launcher.stop(|_| true).await;
         let stopped = self.stop_leftovers().await;
@@ -353,7 +391,8 @@ impl Cluster {
         for agent in &self.layout.agents {
             if self.launcher.pid(agent).is_none()
                 && self.layout.needs_cleanup_by(agent)
-                && let Err(error) = self.launcher.start(&self.layout.agent_program(agent))
+                && let Err(error) =
+                    self.layout.agent_program(agent).and_then(|program| self.launcher.start(&program))
             {
                 note(format!("cannot restart {agent}, so its containers may be left behind: {error:#}"));
             }
@@ -366,29 +405,36 @@ impl Cluster {
     pub async fn terminate_sandboxes(&self, deadline: Duration) -> Result<(), ClientError> {
         let client = self.client.with_deadline(deadline);
         warm_pools::empty(&client).await?;
-        let mut asked = BTreeSet::new();
+        let mut requested = BTreeSet::new();
         let mut waiting_since = None;
         loop {
             let mut left = self.sandboxes(&client).await?;
-            left.retain(|one| one.phase() != v1::Phase::Stopped && one.suspension() != v1::Suspension::Saved);
+            left.retain(|sandbox| {
+                sandbox.phase() != v1::Phase::Stopped && sandbox.suspension() != v1::Suspension::Saved
+            });
             if !self.layout.is_temporary() {
-                left.retain(|one| !(one.has_kept_files && one.phase() == v1::Phase::Failed));
+                left.retain(|sandbox| !(sandbox.has_kept_files && sandbox.phase() == v1::Phase::Failed));
                 left = without_waiting_resumes(&client, left).await?;
             }
             // A stopped agent cannot confirm that its sandboxes are gone; `stop_leftovers` handles those.
-            let is_awaited =
-                |one: &v1::Sandbox| one.agent_id.is_empty() || self.launcher.pid(&one.agent_id).is_some();
+            let is_awaited = |sandbox: &v1::Sandbox| {
+                sandbox.agent_id.is_empty() || self.launcher.pid(&sandbox.agent_id).is_some()
+            };
             let is_last = !left.iter().any(is_awaited);
             // A stop would discard the memory that is being saved. If the save fails, a later round stops it.
-            let is_saving =
-                |one: &v1::Sandbox| one.suspension() == v1::Suspension::Saving && !self.layout.is_temporary();
-            left.retain(|one| !is_saving(one) && asked.insert(one.sandbox_id.clone()));
+            let is_saving = |sandbox: &v1::Sandbox| {
+                sandbox.suspension() == v1::Suspension::Saving && !self.layout.is_temporary()
+            };
+            left.retain(|sandbox| !is_saving(sandbox) && !requested.contains(&sandbox.sandbox_id));
+            requested.extend(left.iter().map(|sandbox| sandbox.sandbox_id.clone()));
             let ends = stream::iter(left).map(|sandbox| self.end(&client, sandbox));
             ends.buffer_unordered(CONCURRENT_TERMINATES).try_collect::<()>().await?;
             if is_last {
                 return Ok(());
             }
-            if waiting_since.get_or_insert_with(Instant::now).elapsed() >= END_SANDBOXES_DEADLINE {
+            // The first round can take long, because it copies the files that are kept.
+            let since = waiting_since.get_or_insert_with(Instant::now);
+            if since.elapsed() >= END_SANDBOXES_DEADLINE {
                 let deadline = END_SANDBOXES_DEADLINE;
                 let failures = Vec::new();
                 return Err(ClientError::Deadline { deadline, failures, request_id: None });
@@ -414,8 +460,11 @@ impl Cluster {
                 options: Some(v1::SandboxOptions { keep_files: true, ..Default::default() }),
                 ..Default::default()
             };
-            if stopped.is_err() && client.update(update).await.is_ok() {
-                stopped = client.stop(request).await;
+            if stopped.is_err() {
+                let updated = client.update(update).await;
+                if updated.is_ok() {
+                    stopped = client.stop(request).await;
+                }
             }
             match stopped {
                 Ok(_) => return Ok(()),

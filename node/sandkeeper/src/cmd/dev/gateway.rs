@@ -10,16 +10,16 @@ use sandkeeper_cli_base::output::note;
 use sandkeeper_client::{Client, Code, text, v1};
 use sandkeeper_daemons::gateway::OPEN_SIGNUP_WARNING;
 use sandkeeper_pki::files;
-use sandkeeper_proto::text::shell_word;
+use sandkeeper_redaction::shell_word;
 use sandkeeper_setup::kept_token::kept_token;
 use sandkeeper_transport::http::get_status;
 use tokio::net::lookup_host;
 use tokio::time::{sleep, timeout};
 
 use super::https;
-use super::launcher::Program;
 use super::layout::Layout;
 use super::ports::is_free;
+use super::program::Program;
 
 /// The name of the process, of its log and of its directory.
 pub const NAME: &str = "gateway";
@@ -66,25 +66,26 @@ fn dir(layout: &Layout) -> PathBuf {
 
 /// The gateway's process.
 pub fn program(layout: &Layout) -> Program {
-    let mut program = Program::new(NAME, "gateway");
-    program
-        .arg("--servers", layout.servers().join(","))
-        .arg("--token-file", dir(layout).join(OWN_TOKEN).display());
+    let mut program = Program::new(layout.root(), NAME, "gateway");
+    program.pass_settings_with("--config");
+    program.set("servers", layout.servers().join(","));
+    program.set("token_file", dir(layout).join(OWN_TOKEN).display());
     if layout.security.is_secure() {
-        program.arg("--ca-file", layout.security.ca_file().display());
+        program.set("ca_file", layout.security.ca_file().display());
     }
-    program.arg("--listen", address(layout)).arg("--domain", domain(layout));
-    program.arg("--dns-listen", dns_address(layout)).flag("--allow-public-traffic");
-    program.arg("--shutdown-timeout", "0s");
+    program.set("listen", address(layout));
+    program.set("domain", domain(layout));
+    program.set("dns_listen", dns_address(layout));
+    program.set("allow_public_traffic", true);
+    program.set("shutdown_timeout", "0s");
     if layout.args.https {
-        program.arg("--https-cert-file", dir(layout).join(files::CERTIFICATE).display());
-        program.arg("--https-key-file", dir(layout).join(files::KEY).display());
+        program.set("https_cert_file", dir(layout).join(files::CERTIFICATE).display());
+        program.set("https_key_file", dir(layout).join(files::KEY).display());
     }
     let mut ssh = layout.args.ssh.clone();
     ssh.ssh_listen = ssh_address(layout);
-    for (key, value) in ssh.settings().chain(layout.args.judge0.settings()) {
-        program.flag(&format!("--{}={value}", key.replace('_', "-")));
-    }
+    program.set_all(ssh.settings());
+    program.set_all(layout.args.judge0.settings());
     layout.with_logs_and_traces(program)
 }
 

@@ -1,7 +1,6 @@
 //! Starts, watches and stops child processes of this binary.
 
 use std::collections::BTreeMap;
-use std::fmt::Display;
 use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::OpenOptionsExt;
@@ -13,67 +12,16 @@ use anyhow::Context;
 use nix::errno::Errno;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-use sandkeeper_proto::text::shell_word;
 use tokio::process::Command;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
+
+use super::program::Program;
 
 /// How long a child has to exit after SIGTERM before it is killed. A control node takes up to 10 s.
 const STOP_DEADLINE: Duration = Duration::from_secs(15);
 /// How much of a log is shown when its process has died.
 const LAST_LINES: usize = 15;
-
-/// The last flag of a child.
-pub const EXIT_WITH_PARENT: &str = "--exit-with-parent";
-
-/// A subcommand of this binary, to be run as a child.
-#[derive(Clone, Debug)]
-pub struct Program {
-    /// The name of the child and of its log.
-    pub name: String,
-    args: Vec<String>,
-    /// Added to its environment.
-    pub variables: BTreeMap<String, String>,
-    /// The flag, variable and value of each setting that is passed in the environment.
-    secrets: Vec<(&'static str, &'static str, String)>,
-}
-
-impl Program {
-    /// Creates a program that runs `subcommand` without arguments.
-    pub fn new(name: &str, subcommand: &str) -> Self {
-        Self {
-            name: name.to_owned(),
-            args: vec![subcommand.to_owned()],
-            variables: BTreeMap::new(),
-            secrets: Vec::new(),
-        }
-    }
-
-    /// Adds a flag and its value.
-    pub fn arg(&mut self, flag: &str, value: impl Display) -> &mut Self {
-        self.args.extend([flag.to_owned(), value.to_string()]);
-        self
-    }
-
-    /// Adds a flag without a value.
-    pub fn flag(&mut self, flag: &str) -> &mut Self {
-        self.args.push(flag.to_owned());
-        self
-    }
-
-    /// Sets the variable of a flag, so that neither the process list nor [`Self::arguments`] shows the value.
-    pub fn secret(&mut self, flag: &'static str, variable: &'static str, value: &str) {
-        self.secrets.push((flag, variable, value.to_owned()));
-    }
-
-    /// The arguments, quoted for a shell, without those that only apply to a child of this process.
-    pub fn arguments(&self) -> String {
-        let children_only = self.args.windows(2).position(|pair| pair[0] == EXIT_WITH_PARENT);
-        let typed = children_only.map_or(self.args.as_slice(), |at| &self.args[..at]);
-        let secrets = self.secrets.iter().map(|(flag, variable, _)| format!("{flag} \"${variable}\""));
-        typed.iter().map(|argument| shell_word(argument)).chain(secrets).collect::<Vec<_>>().join(" ")
-    }
-}
 
 /// A child that has exited.
 #[derive(Debug)]
@@ -83,12 +31,12 @@ pub struct Exit {
     /// Its former process id.
     pub pid: Option<Pid>,
     status: io::Result<ExitStatus>,
-    asked_for: bool,
+    was_expected: bool,
 }
 
 impl Exit {
     /// The exit status as text.
-    pub fn how(&self) -> String {
+    pub fn status_text(&self) -> String {
         self.status.as_ref().map_or_else(ToString::to_string, ToString::to_string)
     }
 }
@@ -98,7 +46,7 @@ impl Exit {
 struct Running {
     pid: Pid,
     /// Whether its exit is expected.
-    asked_to_end: bool,
+    is_stopping: bool,
 }
 
 /// The child processes. Dropping the launcher kills those that still run.
@@ -107,14 +55,14 @@ pub struct Launcher {
     program: PathBuf,
     logs: PathBuf,
     running: BTreeMap<String, Running>,
-    ends: JoinSet<(String, io::Result<ExitStatus>)>,
+    exits: JoinSet<(String, io::Result<ExitStatus>)>,
 }
 
 impl Launcher {
     /// Creates a launcher whose children log to this directory.
     pub fn new(logs: PathBuf) -> anyhow::Result<Self> {
         let program = std::env::current_exe().context("cannot find the path of this executable")?;
-        Ok(Self { program, logs, running: BTreeMap::new(), ends: JoinSet::new() })
+        Ok(Self { program, logs, running: BTreeMap::new(), exits: JoinSet::new() })
     }
 
     /// Starts a child, and returns its process id.
@@ -123,23 +71,16 @@ impl Launcher {
         let log = File::options().create(true).append(true).mode(0o600).open(&path);
         let log = log.with_context(|| format!("cannot write the log {}", path.display()))?;
         let mut command = Command::new(&self.program);
-        command.args(&program.args).stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
-        // The user's variables are meant for the CLI, not for the children, which get their log filter as a flag.
-        for (variable, _) in
-            std::env::vars_os().filter(|(name, _)| name.to_string_lossy().starts_with("SANDKEEPER_"))
-        {
-            command.env_remove(variable);
-        }
-        command.envs(&program.variables);
-        command.envs(program.secrets.iter().map(|(_, variable, value)| (variable, value)));
+        program.configure(&mut command)?;
+        command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
         // Use a separate process group, so that Ctrl-C reaches only this process, which stops the children in order.
-        command.env_remove("RUST_LOG").process_group(0).kill_on_drop(true);
+        command.process_group(0).kill_on_drop(true);
         let mut child = command.spawn().with_context(|| format!("cannot start {}", program.name))?;
         let pid = child.id().context("the child process has no PID")?;
         let pid = Pid::from_raw(i32::try_from(pid).context("the child's PID is out of range")?);
-        self.running.insert(program.name.clone(), Running { pid, asked_to_end: false });
+        self.running.insert(program.name.clone(), Running { pid, is_stopping: false });
         let name = program.name.clone();
-        self.ends.spawn(async move { (name, child.wait().await) });
+        self.exits.spawn(async move { (name, child.wait().await) });
         Ok(pid)
     }
 
@@ -161,9 +102,9 @@ impl Launcher {
         }
     }
 
-    /// Stops the children whose name `which` accepts, with SIGTERM and then SIGKILL.
-    pub async fn stop(&mut self, which: impl Fn(&str) -> bool) {
-        let names: Vec<_> = self.running.keys().filter(|name| which(name)).cloned().collect();
+    /// Stops the children whose name `is_selected` accepts, with SIGTERM and then SIGKILL.
+    pub async fn stop(&mut self, is_selected: impl Fn(&str) -> bool) {
+        let names: Vec<_> = self.running.keys().filter(|name| is_selected(name)).cloned().collect();
         for name in &names {
             self.signal(name, Signal::SIGTERM);
         }
@@ -179,7 +120,7 @@ impl Launcher {
     pub async fn unexpected_exit(&mut self) -> Exit {
         loop {
             match self.next_exit().await {
-                Some(exit) if !exit.asked_for => return exit,
+                Some(exit) if !exit.was_expected => return exit,
                 Some(_) => {}
                 None => std::future::pending().await,
             }
@@ -201,7 +142,7 @@ impl Launcher {
 
     fn signal(&mut self, name: &str, signal: Signal) {
         let Some(running) = self.running.get_mut(name) else { return };
-        running.asked_to_end = true;
+        running.is_stopping = true;
         match kill(running.pid, signal) {
             // The child has exited but has not been reaped yet.
             Ok(()) | Err(Errno::ESRCH) => {}
@@ -219,10 +160,10 @@ impl Launcher {
 
     /// Waits for the next child to exit. Returns `None` if there are no children. Cancel safe.
     async fn next_exit(&mut self) -> Option<Exit> {
-        let joined = self.ends.join_next().await?;
+        let joined = self.exits.join_next().await?;
         let (name, status) = joined.expect("the wait task never panics and is never aborted");
         let running = self.running.remove(&name);
         let pid = running.as_ref().map(|running| running.pid);
-        Some(Exit { name, pid, status, asked_for: running.is_none_or(|running| running.asked_to_end) })
+        Some(Exit { name, pid, status, was_expected: running.is_none_or(|running| running.is_stopping) })
     }
 }

@@ -2,10 +2,9 @@
 
 mod programs;
 
-use std::fs::{self, DirBuilder, File, Permissions};
-use std::io::Write as _;
+use std::fs::{self, DirBuilder, Permissions};
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt};
+use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, anyhow};
@@ -18,6 +17,7 @@ use sandkeeper_daemons::settings::Origins;
 use sandkeeper_daemons::traces::Traces;
 use sandkeeper_setup::site::AUTHORITIES;
 use sandkeeper_store::StoreUrl;
+use sandkeeper_system::Replacement;
 use serde::{Deserialize, Serialize};
 use tempfile::TempDir;
 
@@ -58,8 +58,8 @@ pub struct Layout {
     pub nodes: Vec<NodeLayout>,
     /// The names of the agents' processes.
     pub agents: Vec<String>,
-    /// The number of agents per process. Simulated agents share one.
-    played: u16,
+    /// Simulated agents share one process.
+    agents_per_process: u16,
     isolation: Isolation,
     /// Each agent's sandbox subnet; empty without NAT.
     networks: Vec<Ipv4Net>,
@@ -124,7 +124,7 @@ impl Layout {
             args.volumes.volume_store.clone().or_else(|| before.as_ref()?.volume_store.clone());
         let store = volumes::store(volume_store.as_deref(), &root)?;
         let now = SavedLayout { base_port, nodes: args.nodes, volume_store, secure: args.secure };
-        let is_new = before.as_ref() != Some(&now);
+        let has_changed = before.as_ref() != Some(&now);
         if let Some(before) =
             before.filter(|before| (before.base_port, before.nodes) != (base_port, args.nodes))
         {
@@ -135,14 +135,11 @@ impl Layout {
                 before.base_port
             )));
         }
-        if is_new {
+        if has_changed {
             let text = serde_json::to_string(&now).map_err(anyhow::Error::from)?;
             // Write atomically: without the ports, the nodes could not find each other.
             let path = root.join(SAVED_LAYOUT);
-            let next = root.join("dev.json.new");
-            let file = File::options().write(true).create(true).truncate(true).mode(0o600).open(&next);
-            let written = file.and_then(|mut file| file.write_all(text.as_bytes()));
-            let written = written.and_then(|()| fs::rename(&next, &path));
+            let written = Replacement::begin(&path).and_then(|file| file.commit(text.as_bytes()));
             written.with_context(|| format!("cannot write {}", path.display()))?;
         }
         if !args.site.authorities.is_empty() {
@@ -153,15 +150,21 @@ impl Layout {
         }
         let nodes = (0..args.nodes).map(|index| node(&root, base_port, index)).collect();
         let simulated = args.runtime == Some(Runtime::Simulated) && args.agents > 0;
-        let (processes, played) = if simulated { (1, args.agents) } else { (args.agents, 1) };
-        let name = |number| if played > 1 { "agent".to_owned() } else { format!("agent-{number}") };
+        let processes = if simulated { 1 } else { args.agents };
+        let agents_per_process = if simulated { args.agents } else { 1 };
+        let name =
+            |number| if agents_per_process > 1 { "agent".to_owned() } else { format!("agent-{number}") };
         Ok(Self {
             args: Box::new(args.clone()),
             nodes,
             agents: (1..=processes).map(name).collect(),
-            played,
+            agents_per_process,
             isolation: Isolation::new(args.runtime),
-            networks: if args.network_nat { shares(args.subnet(), processes)? } else { Vec::new() },
+            networks: if args.agent.network_nat {
+                divide_subnet(args.subnet(), processes)?
+            } else {
+                Vec::new()
+            },
             store,
             security: SecurityFiles::new(&root, args.secure),
             root,
@@ -187,21 +190,14 @@ impl Layout {
 
     /// Checks whether the host can run containers, and gives the agents one image store. Blocks.
     pub fn prepare_containers(&mut self, required: bool) -> Result<(), CliError> {
-        self.isolation.check(
-            &self.root,
-            &self.args.runtime_classes,
-            required
-                || self.args.userns
-                || self.args.allow_nesting
-                || self.args.allow_save_memory
-                || !self.args.host_dirs.is_empty()
-                || !self.args.runtime_classes.is_empty(),
-        )?;
+        let required = required || self.args.agent.need_containers();
+        self.isolation.check(&self.root, &self.args.agent.runtime_classes, required)?;
         let has_store = self.root.join(images::DIRECTORY).exists();
         let is_new = || !self.agents.iter().any(|agent| self.root.join(agent).exists());
         let has_containerd =
-            || self.args.containerd_address.is_some() || Path::new(images::DEFAULT_SOCKET).exists();
+            || self.args.agent.containerd_address.is_some() || Path::new(images::DEFAULT_SOCKET).exists();
         let runtime = self.isolation.runtime();
+        // An agent of virtual machines that has used containerd's images must keep them.
         if runtime == Runtime::Oci
             || (runtime == Runtime::Qemu && is_new() && (has_store || !has_containerd()))
         {
@@ -212,7 +208,8 @@ impl Layout {
 
     /// What is isolated, for the banner.
     pub fn isolation_banner(&self) -> String {
-        self.isolation.banner(!self.networks.is_empty()) + &super::host_dirs::banner(&self.args.host_dirs)
+        self.isolation.banner(!self.networks.is_empty())
+            + &super::host_dirs::banner(&self.args.agent.host_dirs)
     }
 
     /// All data of this cluster is below this directory.
@@ -245,13 +242,13 @@ impl Layout {
 
     /// The number of agents.
     pub fn agent_count(&self) -> usize {
-        self.agents.len() * usize::from(self.played)
+        self.agents.len() * usize::from(self.agents_per_process)
     }
 
     /// The name of each process, and the identity in its certificate.
     pub fn identities(&self) -> impl Iterator<Item = (&str, String)> {
         let nodes = self.nodes.iter().map(|node| (node.name.as_str(), format!("node/{}", node.name)));
-        let suffix = if self.played > 1 { "-*" } else { "" };
+        let suffix = if self.agents_per_process > 1 { "-*" } else { "" };
         nodes.chain(self.agents.iter().map(move |name| (name.as_str(), format!("agent/{name}{suffix}"))))
     }
 
@@ -330,7 +327,7 @@ fn saved_layout(root: &Path) -> Result<Option<SavedLayout>, CliError> {
 }
 
 /// Divides a subnet among the agents, so that the host can route each sandbox address to one bridge.
-fn shares(all: Ipv4Net, agents: u16) -> Result<Vec<Ipv4Net>, CliError> {
+fn divide_subnet(all: Ipv4Net, agents: u16) -> Result<Vec<Ipv4Net>, CliError> {
     let bits = u32::from(agents).next_power_of_two().trailing_zeros() as u8;
     let each = all.subnets((all.prefix_len() + bits).max(AGENTS_PREFIX));
     each.map(|each| each.take(agents.into()).collect()).map_err(|_| {
@@ -402,41 +399,63 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let data = dir.path().join("my cluster");
         let made = layout(&["--data-dir", data.to_str().unwrap(), "--nodes", "1", "--agents", "1"]).unwrap();
-        let node = made.program("node-1").arguments();
+        let node = made.program("node-1").unwrap().arguments();
         assert!(node.starts_with("server --name node-1 --data-dir '") && !node.contains("parent"), "{node}");
-        assert!(made.program("agent-1").arguments().starts_with("agent --agent-id agent-1"));
+        assert!(made.program("agent-1").unwrap().arguments().starts_with("agent --agent-id agent-1"));
     }
 
     #[test]
-    fn network_settings_are_passed_on_without_printing_a_password() {
+    fn network_settings_are_passed_on_without_printing_or_storing_a_password() {
         let agent = |proxy| {
             let line = ["--network-nat", "--network-allow", "10.1.2.0/24", "--network-proxy", proxy];
-            layout(&line).unwrap().program("agent-1").arguments()
+            layout(&line).unwrap().program("agent-2").unwrap()
         };
-        let plain = agent("http://a.test:3128");
-        assert!(plain.contains("--network-allow 10.1.2.0/24 --network-proxy http://a.test:3128"), "{plain}");
+        let plain = agent("http://a.test:3128").settings;
+        assert_eq!(plain["network_allow"][0].as_str(), Some("10.1.2.0/24"));
+        assert_eq!(plain["network_subnet"].as_str(), Some("10.213.4.0/22"));
+        assert_eq!(plain["network_proxy"].as_str(), Some("http://a.test:3128"));
         let hidden = agent("http://me:hunter2@a.test:3128");
-        assert!(
-            hidden.ends_with("--network-proxy \"$SANDKEEPER_NETWORK_PROXY\"") && !hidden.contains("hunter2")
+        assert!(hidden.arguments().ends_with("--network-proxy \"$SANDKEEPER_NETWORK_PROXY\""));
+        assert!(!format!("{}{}", hidden.arguments(), hidden.settings).contains("hunter2"));
+    }
+
+    #[test]
+    fn an_agent_accepts_the_settings_of_every_flag() {
+        let dir = tempfile::tempdir().unwrap();
+        let line = format!(
+            "--runtime oci --runtime-class gvisor=runsc --containerd-address socket --userns --allow-nesting \
+             --allow-save-memory --host-dir src={} --network-nat --network-subnet 10.9.0.0/16 --network-dns 10.0.0.53 \
+             --network-allow 10.1.2.0/24 --qemu qemu --vm-kernel kernel --vm-cpu-level x86-64-v2 --vm-accel tcg \
+             --otlp-endpoint http://127.0.0.1:4317 --trace-sample-ratio 0.5 --disk 1GiB",
+            dir.path().display()
         );
+        let made = layout(&line.split(' ').collect::<Vec<_>>()).unwrap();
+        let mut settings = made.program("agent-1").unwrap().settings;
+        // --agent-config, whose reader this uses, must not set it.
+        settings.remove("servers");
+        let file = dir.path().join("agent.toml");
+        fs::write(&file, settings.to_string()).unwrap();
+        let read = sandkeeper_daemons::agent::ExtraSettings::read(&file).unwrap().args;
+        assert_eq!(read.runtime, Some(Runtime::Oci));
+        assert_eq!(read.runtime_classes, [Some(("gvisor".to_owned(), "runsc".to_owned()))]);
+        assert_eq!(read.host_dirs.len(), 1);
+        assert_eq!(read.virtual_machines.qemu, Some(std::path::absolute("qemu").unwrap()));
+        // A flag that is not given must not override --agent-config.
+        assert!(!layout(&[]).unwrap().program("agent-1").unwrap().settings.contains_key("userns"));
     }
 
     #[test]
     fn volume_settings_are_passed_on_and_the_store_is_remembered() {
         let dir = tempfile::tempdir().unwrap();
-        let arguments = |line: &[&str], name: &str| {
+        let setting = |line: &[&str], name: &str, key: &str| {
             let line = [&["--data-dir", dir.path().to_str().unwrap(), "--base-port", "32660"], line].concat();
-            once_ports_are_free(&line).unwrap().program(name).arguments()
+            let program = once_ports_are_free(&line).unwrap().program(name).unwrap();
+            program.settings[key].as_str().unwrap().to_owned()
         };
-        let node = arguments(&["--checkpoint-interval", "5s"], "node-1");
-        assert!(
-            node.contains("--volume-store file://") && node.contains("--checkpoint-interval 5s"),
-            "{node}"
-        );
-        assert!(
-            arguments(&["--disk", "1KiB", "--volume-store", "s3://b/p"], "agent-1").contains("--disk 1024")
-        );
-        assert!(arguments(&[], "node-1").contains("--volume-store s3://b/p"));
+        assert!(setting(&[], "node-1", "volume_store").starts_with("file://"));
+        assert_eq!(setting(&["--checkpoint-interval", "5s"], "node-1", "checkpoint_interval"), "5s");
+        assert_eq!(setting(&["--disk", "1KiB", "--volume-store", "s3://b/p"], "agent-1", "disk"), "1024B");
+        assert!(setting(&[], "node-1", "volume_store").starts_with("s3://b/p"));
     }
 
     #[test]

@@ -1,5 +1,6 @@
 //! `sandkeeper dev`: a whole cluster on this machine, from child processes of this binary.
 
+mod agent_flags;
 mod agent_settings;
 mod cluster;
 mod demo;
@@ -11,6 +12,7 @@ mod launcher;
 mod layout;
 mod ports;
 mod processes;
+mod program;
 mod ready;
 mod security;
 mod templates;
@@ -19,21 +21,17 @@ mod volumes;
 mod warm_pools;
 
 use std::io::ErrorKind;
-use std::net::Ipv4Addr;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::time::Instant;
 
 use anyhow::anyhow;
 use clap::Args;
-use ipnet::Ipv4Net;
-use sandkeeper_agent::HostDir;
 use sandkeeper_agent::images::DEFAULT_SOCKET;
 use sandkeeper_cli_base::error::CliError;
 use sandkeeper_cli_base::interrupt::Hangup;
 use sandkeeper_cli_base::output::{Pipe, note};
-use sandkeeper_cli_base::parse::Confidential;
-use sandkeeper_daemons::agent::{QemuArgs, Runtime, proxy, subnet};
+use sandkeeper_daemons::agent::{QemuArgs, Runtime};
 use sandkeeper_daemons::gateway::{Judge0Args, SshArgs};
 use sandkeeper_daemons::logging::{self, filter};
 use sandkeeper_daemons::settings::Origins;
@@ -41,6 +39,7 @@ use sandkeeper_daemons::traces::TraceArgs;
 use sandkeeper_setup::site::{Site, SiteArgs};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
+use self::agent_flags::AgentFlags;
 pub use self::cluster::Cluster;
 use self::layout::Layout;
 use self::transcript::Transcript;
@@ -79,42 +78,8 @@ pub struct DevArgs {
     /// Runtime that runs the sandboxes [default: oci for sandboxes with an image, and process for the others]
     #[arg(long, value_enum)]
     runtime: Option<Runtime>,
-    /// Define a runtime class for containers, such as gvisor=runsc; repeatable
-    #[arg(long = "runtime-class", value_name = "NAME=RUNTIME", value_parser = sandkeeper_cli_base::parse::pair)]
-    runtime_classes: Vec<(String, String)>,
-    /// With --runtime containerd or qemu: path of the containerd socket [default: /run/containerd/containerd.sock]
-    #[arg(long, env = "SANDKEEPER_CONTAINERD_ADDRESS", value_name = "SOCKET", hide_env_values = true)]
-    containerd_address: Option<PathBuf>,
-    /// Run containers in a user namespace (sets the agents' --userns)
-    #[arg(long)]
-    userns: bool,
-    /// Accept sandboxes with --nesting, which can run Docker (sets the agents' --allow-nesting)
-    #[arg(long)]
-    allow_nesting: bool,
-    /// Accept containers with --save-memory; needs root and CRIU (sets the agents' --allow-save-memory)
-    #[arg(long)]
-    allow_save_memory: bool,
-    /// Offer a directory that containers mount with --mount-host; it is writable unless PATH ends with :ro; repeatable
-    ///
-    /// It takes the options of the agents' --host-dir.
-    #[arg(long = "host-dir", value_name = "NAME=PATH[:OPTION]", value_parser = host_dirs::parse)]
-    host_dirs: Vec<HostDir>,
-    /// Allow egress from sandboxes on the bridge network, the default for containers (sets the agents' --network-nat)
-    #[arg(long)]
-    network_nat: bool,
-    /// With --network-nat: subnet to divide among the agents for their sandboxes [default: 10.213.0.0/16]
-    #[arg(long, value_name = "NETWORK", requires = "network_nat")]
-    network_subnet: Option<Ipv4Net>,
-    /// With --network-nat: DNS server for sandboxes; repeatable [default: this machine's DNS servers]
-    #[arg(long, value_name = "ADDRESS", requires = "network_nat")]
-    network_dns: Vec<Ipv4Addr>,
-    /// With --network-nat: private network that sandboxes may reach, such as 10.1.2.0/24; repeatable [default: none]
-    #[arg(long, value_name = "SUBNET", value_parser = subnet, value_delimiter = ',', requires = "network_nat")]
-    network_allow: Vec<Ipv4Net>,
-    /// With --network-nat: like --proxy, but only for builds and for egress rules with names or headers
-    /// (sets the agents' --network-proxy)
-    #[arg(long, env = "SANDKEEPER_NETWORK_PROXY", value_name = "URL", value_parser = Confidential(proxy), requires = "network_nat", hide_env_values = true)]
-    network_proxy: Option<String>,
+    #[command(flatten)]
+    agent: AgentFlags,
     /// Keep the cluster's data in this directory [default: a temporary directory, removed on exit]
     #[arg(long, value_name = "DIR", value_parser = sandkeeper_cli_base::parse::path())]
     data_dir: Option<PathBuf>,
@@ -174,17 +139,7 @@ pub async fn simulated(nodes: u16, secure: bool) -> Result<Cluster, CliError> {
         agents: BENCH_AGENTS,
         slots: Some(MAX_SLOTS),
         runtime: Some(Runtime::Simulated),
-        runtime_classes: Vec::new(),
-        containerd_address: None,
-        userns: false,
-        allow_nesting: false,
-        allow_save_memory: false,
-        host_dirs: Vec::new(),
-        network_nat: false,
-        network_subnet: None,
-        network_dns: Vec::new(),
-        network_allow: Vec::new(),
-        network_proxy: None,
+        agent: AgentFlags::default(),
         data_dir: None,
         base_port: None,
         secure,
@@ -244,15 +199,16 @@ pub async fn run(mut args: DevArgs) -> Result<(), CliError> {
     let mut cluster = Cluster::new(layout)?;
     let mut transcript = Transcript::new();
     let mut interrupted = false;
-    let told = tokio::select! {
-        told = session(&args, &mut cluster, &mut transcript) => told,
+    let outcome = tokio::select! {
+        outcome = session(&args, &mut cluster, &mut transcript) => outcome,
         name = interrupts.next() => {
             note(format!("{name}: stopping"));
             interrupted = true;
             if args.demo { Err(CliError::Shown) } else { Ok(()) }
         }
     };
-    if !interrupted && !matches!(told, Ok(()) | Err(CliError::PipeClosed)) {
+    // The logs of a failure are what the user needs next.
+    if !interrupted && !matches!(outcome, Ok(()) | Err(CliError::PipeClosed)) {
         cluster.keep_data();
     }
     let stopped = tokio::select! {
@@ -262,7 +218,7 @@ pub async fn run(mut args: DevArgs) -> Result<(), CliError> {
             cluster.kill().await.and(Err(CliError::Shown))
         }
     };
-    told.and(stopped)?;
+    outcome.and(stopped)?;
     if args.demo { transcript.end(&cluster) } else { Ok(()) }
 }
 
@@ -280,16 +236,16 @@ fn check_install(args: &DevArgs) -> Result<(), CliError> {
 /// Fails immediately if this host lacks something that the agents need.
 fn check_runtime(args: &DevArgs) -> Result<(), CliError> {
     let runtime = args.runtime.unwrap_or(Runtime::Oci);
-    if !args.runtime_classes.is_empty() && !matches!(runtime, Runtime::Oci | Runtime::Containerd) {
+    if !args.agent.runtime_classes.is_empty() && !matches!(runtime, Runtime::Oci | Runtime::Containerd) {
         return Err(CliError::Usage("--runtime-class needs --runtime oci or containerd".to_owned()));
     }
-    if args.allow_save_memory && !matches!(runtime, Runtime::Oci) {
+    if args.agent.allow_save_memory && !matches!(runtime, Runtime::Oci) {
         return Err(CliError::Usage("--allow-save-memory needs --runtime oci".to_owned()));
     }
-    if !args.host_dirs.is_empty() && (runtime != Runtime::Oci || args.demo) {
+    if !args.agent.host_dirs.is_empty() && (runtime != Runtime::Oci || args.demo) {
         return Err(CliError::Usage("--host-dir needs --runtime oci".to_owned()));
     }
-    if args.allow_nesting && !matches!(runtime, Runtime::Oci | Runtime::Qemu) {
+    if args.agent.allow_nesting && !matches!(runtime, Runtime::Oci | Runtime::Qemu) {
         return Err(CliError::Usage("--allow-nesting needs --runtime oci".to_owned()));
     }
     if args.virtual_machines.unused_by(runtime).is_some() {
@@ -297,7 +253,7 @@ fn check_runtime(args: &DevArgs) -> Result<(), CliError> {
             "--qemu, --vm-kernel, --vm-cpu-level and --vm-accel need --runtime qemu".to_owned(),
         ));
     }
-    let socket = args.containerd_address.as_deref().unwrap_or(Path::new(DEFAULT_SOCKET));
+    let socket = args.agent.containerd_address.as_deref().unwrap_or(Path::new(DEFAULT_SOCKET));
     match runtime {
         Runtime::Containerd => find_containerd(socket),
         Runtime::Qemu => {

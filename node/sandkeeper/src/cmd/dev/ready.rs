@@ -3,6 +3,7 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use anyhow::anyhow;
 use futures::future::join_all;
 use sandkeeper_client::{Client, v1};
 use sandkeeper_transport::http::get_status;
@@ -26,13 +27,13 @@ pub struct NodeProbe {
 
 impl NodeProbe {
     /// The node's status, or why there is none.
-    pub async fn status(&self) -> Result<v1::GetStatusResponse, String> {
+    pub async fn status(&self) -> anyhow::Result<v1::GetStatusResponse> {
         let name = &self.name;
         let status = self.client.with_deadline(PROBE_TIMEOUT).status().await;
-        let status = status.map_err(|_| format!("{name} is not responding yet"))?;
+        let status = status.map_err(|_| anyhow!("{name} is not responding yet"))?;
         match status.header.as_ref().map_or("", |header| &header.node) {
             responder if responder == name => Ok(status),
-            responder => Err(format!("another node, {responder}, responds on the port of {name}")),
+            responder => Err(anyhow!("another node, {responder}, responds on the port of {name}")),
         }
     }
 }
@@ -51,8 +52,8 @@ pub struct Expected {
 /// Waits until every node reports what is expected, and passes what is missing to `progress` meanwhile.
 pub async fn until_ready(nodes: &[NodeProbe], expected: Expected, mut progress: impl FnMut(&str)) {
     loop {
-        let looks = join_all(nodes.iter().map(|node| missing(node, expected))).await;
-        let missing: Vec<_> = looks.into_iter().flatten().collect();
+        let probes = join_all(nodes.iter().map(|node| missing(node, expected))).await;
+        let missing: Vec<_> = probes.into_iter().flatten().collect();
         if missing.is_empty() {
             return;
         }
@@ -67,7 +68,7 @@ async fn missing(node: &NodeProbe, expected: Expected) -> Option<String> {
     let client = node.client.with_deadline(PROBE_TIMEOUT);
     let status = match node.status().await {
         Ok(status) => status,
-        Err(why) => return Some(why),
+        Err(why) => return Some(why.to_string()),
     };
     if status.members.len() < expected.nodes {
         return Some(format!("{name} sees {} of {} nodes", status.members.len(), expected.nodes));

@@ -8,7 +8,7 @@ use sandkeeper_cli_base::contexts::Contexts;
 use sandkeeper_cli_base::error::CliError;
 use sandkeeper_client::{Client, ClientBuilder, v1};
 use sandkeeper_pki::{Authority, Identity, Kind, Profile, files, generate_secrets_key};
-use sandkeeper_proto::text::shell_word;
+use sandkeeper_redaction::shell_word;
 use sandkeeper_setup::kept_token::kept_token;
 
 /// The cluster name in the certificates.

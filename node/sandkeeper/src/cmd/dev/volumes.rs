@@ -8,8 +8,9 @@ use sandkeeper_cli_base::error::CliError;
 use sandkeeper_cli_base::parse;
 use sandkeeper_client::v1;
 use sandkeeper_store::StoreUrl;
+use sandkeeper_vocabulary::capabilities::VOLUMES;
 
-use super::launcher::Program;
+use super::program::Program;
 
 /// The default volume store, below the cluster's directory.
 const STORE_DIR: &str = "volume-store";
@@ -36,23 +37,23 @@ pub struct VolumeSettings {
 }
 
 impl VolumeSettings {
-    /// Adds the control nodes' flags, except for the store.
+    /// Adds the control nodes' settings, except for the store.
     pub fn configure_server(&self, server: &mut Program) {
-        for (flag, value) in [
-            ("--checkpoint-interval", self.checkpoint_interval),
-            ("--volume-retention", self.volume_retention),
-            ("--volume-gc-interval", self.volume_gc_interval),
+        for (key, value) in [
+            ("checkpoint_interval", self.checkpoint_interval),
+            ("volume_retention", self.volume_retention),
+            ("volume_gc_interval", self.volume_gc_interval),
         ] {
             if let Some(value) = value {
-                server.arg(flag, humantime::format_duration(value));
+                server.set(key, humantime::format_duration(value));
             }
         }
     }
 
-    /// Adds the agents' flags.
+    /// Adds the agents' settings.
     pub fn configure_agent(&self, agent: &mut Program) {
         if let Some(disk) = self.disk {
-            agent.arg("--disk", format!("{disk}B"));
+            agent.set("disk", format!("{disk}B"));
         }
     }
 }
@@ -66,8 +67,9 @@ pub fn store(chosen: Option<&str>, root: &Path) -> Result<StoreUrl, CliError> {
 
 /// A line for the banner if no agent supports volumes.
 pub fn unavailable(agents: &[v1::Agent]) -> Option<&'static str> {
-    let mut features = agents.iter().flat_map(|agent| &agent.capabilities).flat_map(|all| &all.features);
-    (!agents.is_empty() && !features.any(|feature| feature == "volumes")).then_some(
+    let mut features =
+        agents.iter().flat_map(|agent| &agent.capabilities).flat_map(|declared| &declared.features);
+    (!agents.is_empty() && !features.any(|feature| feature == VOLUMES)).then_some(
         "Volumes are unavailable: they need root, loop devices, e2fsprogs and xfsprogs. The agents' logs have details.",
     )
 }

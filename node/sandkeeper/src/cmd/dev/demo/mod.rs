@@ -11,7 +11,7 @@ use sandkeeper_cli_base::{human, output};
 use sandkeeper_client::{Client, ClientError, v1};
 use tokio::time::{sleep, timeout};
 
-use crate::cmd::dev::cluster::Cluster;
+use crate::cmd::dev::cluster::{Cluster, ProcessRow};
 use crate::cmd::dev::processes;
 use crate::cmd::dev::transcript::{Transcript, say};
 
@@ -53,12 +53,13 @@ async fn start(cluster: &mut Cluster, transcript: &mut Transcript) -> Result<(),
     let announcement = cluster.layout().announcement();
     say(announcement.lines().skip(1).collect::<Vec<_>>().join("\n"))?;
     let took = cluster.start().await?;
-    let mut rows = cluster.rows().await;
+    let processes = cluster.rows().await;
+    let leaders = processes.iter().filter(|process| process.is_leader()).count();
+    let mut rows: Vec<_> = processes.into_iter().map(ProcessRow::into_cells).collect();
     let nodes = cluster.layout().nodes.len();
     for row in rows.iter_mut().skip(nodes) {
         row.push(format!("connected to all {nodes} nodes"));
     }
-    let leaders = rows.iter().filter(|row| row[3] == "leader").count();
     say(output::table(&["NAME", "PID", "ADDRESS", "ROLE", ""], rows))?;
     transcript.check(
         leaders == 1,
@@ -137,32 +138,33 @@ impl Demo<'_> {
         let nodes = self.node_clients();
         let asking = async {
             loop {
-                let mut answers = Vec::new();
+                let mut responses = Vec::new();
                 for (name, client) in &nodes {
-                    answers.push((name.clone(), client.capacity(linearizable()).await?));
+                    responses.push((name.clone(), client.capacity(linearizable()).await?));
                 }
-                if answers.iter().all(|(_, answer)| answer.revision == answers[0].1.revision) {
-                    return Ok::<_, ClientError>(answers);
+                if responses.iter().all(|(_, response)| response.revision == responses[0].1.revision) {
+                    return Ok::<_, ClientError>(responses);
                 }
                 sleep(POLL_INTERVAL).await;
             }
         };
-        let answers = timeout(STEP_DEADLINE, asking).await;
-        Ok(answers.map_err(|_| {
+        let responses = timeout(STEP_DEADLINE, asking).await;
+        Ok(responses.map_err(|_| {
             anyhow!("the nodes did not reach the same revision, although the cluster is idle")
         })??)
     }
 
-    fn check_digests(&mut self, answers: &[(String, v1::GetCapacityResponse)]) -> Result<(), CliError> {
-        let digests =
-            |answer: &v1::GetCapacityResponse| (answer.history_digest.clone(), answer.state_digest.clone());
-        let first = digests(&answers[0].1);
-        let equal = !first.0.is_empty()
-            && !first.1.is_empty()
-            && answers.iter().all(|(_, one)| digests(one) == first);
-        let revision = answers[0].1.revision;
+    fn check_digests(&mut self, responses: &[(String, v1::GetCapacityResponse)]) -> Result<(), CliError> {
+        let digests = |response: &v1::GetCapacityResponse| {
+            (response.history_digest.clone(), response.state_digest.clone())
+        };
+        let (_, first) = &responses[0];
+        let equal = !first.history_digest.is_empty()
+            && !first.state_digest.is_empty()
+            && responses.iter().all(|(_, other)| digests(other) == digests(first));
+        let revision = first.revision;
         self.transcript
-            .check(equal, format!("at revision {revision} all {} nodes have equal digests", answers.len()))
+            .check(equal, format!("at revision {revision} all {} nodes have equal digests", responses.len()))
     }
 }
 

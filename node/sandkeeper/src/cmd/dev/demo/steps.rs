@@ -23,7 +23,7 @@ impl Demo<'_> {
             let name = format!("hello-{}", number + 1);
             let began = Instant::now();
             let created = client.create(workload(&name)).await?.sandbox.unwrap_or_default();
-            let answered = began.elapsed();
+            let responded = began.elapsed();
             let running = self.until_running(&created.sandbox_id).await?;
             let runs = began.elapsed();
             let pid = self.pid_of(&running).await?;
@@ -33,7 +33,7 @@ impl Demo<'_> {
                 created.sandbox_id.clone(),
                 running.agent_id,
                 pid.to_string(),
-                human::stopwatch(answered),
+                human::stopwatch(responded),
                 human::stopwatch(runs),
             ]);
             names.push((name, created.sandbox_id));
@@ -62,13 +62,13 @@ impl Demo<'_> {
         self.transcript.step(
             "Query each node for the capacity. Every agent connects to all nodes but is counted once.",
         )?;
-        let answers = self.same_revision().await?;
-        say_capacity(&answers)?;
+        let responses = self.same_revision().await?;
+        say_capacity(&responses)?;
         let total = self.cluster.layout().total_slots();
         let wrong = total * self.cluster.layout().nodes.len() as u64;
-        let right = answers.iter().all(|(_, answer)| answer.total.unwrap_or_default().slots == total);
+        let right = responses.iter().all(|(_, response)| response.total.unwrap_or_default().slots == total);
         self.transcript.check(right, format!("every node reports {total} slots, never {wrong}"))?;
-        self.check_digests(&answers)
+        self.check_digests(&responses)
     }
 
     pub(super) async fn fill_it_up(&mut self) -> Result<(), CliError> {
@@ -110,11 +110,11 @@ impl Demo<'_> {
         let mut rows = Vec::new();
         let mut ids = Vec::new();
         for (node, client) in self.node_clients() {
-            let answer = client.create(request.clone()).await?;
-            let id = answer.sandbox.unwrap_or_default().sandbox_id;
-            let kind = if answer.duplicate { "duplicate" } else { "created" };
+            let response = client.create(request.clone()).await?;
+            let id = response.sandbox.unwrap_or_default().sandbox_id;
+            let kind = if response.duplicate { "duplicate" } else { "created" };
             rows.push(vec![format!("through {node}"), id.clone(), kind.to_owned()]);
-            ids.push((id, answer.duplicate));
+            ids.push((id, response.duplicate));
         }
         say(output::table(&["", "SANDBOX ID", "ANSWER"], rows))?;
         let one =
@@ -181,14 +181,14 @@ impl Demo<'_> {
         self.transcript.step(&format!("Restart {leader}. It catches up from the other nodes' log."))?;
         let began = Instant::now();
         self.cluster.restart_node(leader).await?;
-        let answers = self.same_revision().await?;
+        let responses = self.same_revision().await?;
         let took = human::stopwatch(began.elapsed());
-        say_capacity(&answers)?;
-        self.check_digests(&answers)?;
+        say_capacity(&responses)?;
+        self.check_digests(&responses)?;
         let verified = self.client.verify().await?;
         let compared = verified.nodes.iter().filter(|node| node.error.is_empty()).count();
         self.transcript.check(
-            verified.identical && compared == answers.len(),
+            verified.identical && compared == responses.len(),
             format!("{leader} rejoined after {took}; `cluster verify` reports {compared} identical nodes"),
         )
     }
@@ -238,11 +238,11 @@ impl Demo<'_> {
         self.cluster.terminate_sandboxes(CALL_DEADLINE).await?;
         self.transcript
             .check(true, format!("all sandboxes are gone after {}", human::stopwatch(began.elapsed())))?;
-        let answers = self.same_revision().await?;
+        let responses = self.same_revision().await?;
         let total = self.cluster.layout().total_slots();
-        let free = answers.iter().all(|(_, answer)| answer.free.unwrap_or_default().slots == total);
+        let free = responses.iter().all(|(_, response)| response.free.unwrap_or_default().slots == total);
         self.transcript.check(free, format!("every node reports that all {total} slots are free"))?;
-        self.check_digests(&answers)?;
+        self.check_digests(&responses)?;
         let alive: Vec<_> = self.pids.iter().filter(|(pid, _)| processes::is_alive(**pid)).collect();
         let text = alive.iter().map(|(pid, name)| format!("{pid} of {name}")).collect::<Vec<_>>().join(", ");
         let claim = if alive.is_empty() {
@@ -258,12 +258,13 @@ impl Demo<'_> {
 }
 
 /// Prints each node's capacity, side by side.
-fn say_capacity(answers: &[(String, v1::GetCapacityResponse)]) -> Result<(), CliError> {
+fn say_capacity(responses: &[(String, v1::GetCapacityResponse)]) -> Result<(), CliError> {
     let slots = |capacity: Option<v1::Capacity>| capacity.unwrap_or_default().slots.to_string();
-    let rows = answers.iter().map(|(name, answer)| {
-        let mut row = vec![name.clone(), slots(answer.total), slots(answer.allocated), slots(answer.free)];
-        row.push(answer.revision.to_string());
-        row.extend([human::short(&answer.history_digest), human::short(&answer.state_digest)]);
+    let rows = responses.iter().map(|(name, response)| {
+        let mut row =
+            vec![name.clone(), slots(response.total), slots(response.allocated), slots(response.free)];
+        row.push(response.revision.to_string());
+        row.extend([human::short(&response.history_digest), human::short(&response.state_digest)]);
         row
     });
     let header = ["NODE", "SLOTS", "ALLOCATED", "FREE", "REVISION", "HISTORY DIGEST", "STATE DIGEST"];
@@ -275,7 +276,7 @@ async fn create_when_free(client: &Client, name: &str) -> Result<(v1::Sandbox, u
     let began = Instant::now();
     for refusals in 0.. {
         match client.create(workload(name)).await {
-            Ok(answer) => return Ok((answer.sandbox.unwrap_or_default(), refusals)),
+            Ok(response) => return Ok((response.sandbox.unwrap_or_default(), refusals)),
             Err(error) if error.code() == Some(Code::AlreadyExists) && began.elapsed() < STEP_DEADLINE => {}
             Err(error) => return Err(error.into()),
         }

@@ -1,149 +1,115 @@
-//! The command lines of a `dev` cluster's control nodes and agents.
+//! The settings and command lines of a `dev` cluster's control nodes and agents.
+//!
+//! A process's name and data directory are flags, so that `ps` shows them. `dev` finds its processes by them too.
 
-use sandkeeper_daemons::agent::{QemuArgs, Runtime};
+use anyhow::Result;
 use sandkeeper_daemons::logging::filter;
 use sandkeeper_daemons::machine;
-use sandkeeper_setup::site::AUTHORITIES;
 
 use super::{Layout, NodeLayout, TRUSTED};
-use crate::cmd::dev::launcher::{EXIT_WITH_PARENT, Program};
+use crate::cmd::dev::program::{Program, Secret};
 
 impl Layout {
     /// The process of a control node.
     pub fn server_program(&self, node: &NodeLayout) -> Program {
         let peers: Vec<_> = self.nodes.iter().map(|node| node.peer.to_string()).collect();
-        let mut program = Program::new(&node.name, "server");
-        program.arg("--name", &node.name).arg("--data-dir", node.data_dir.display());
-        program.arg("--listen-api", node.api).arg("--listen-peer", node.peer).arg("--listen-http", node.http);
-        program.arg("--join", peers.join(",")).arg("--bootstrap-expect", self.nodes.len());
-        program.arg("--secrets-key-file", self.security.secrets_key().display());
-        self.args.volumes.configure_server(program.arg("--volume-store", &self.store));
-        self.common(program)
+        let mut program = Program::new(&self.root, &node.name, "server");
+        program.arg("--name", &node.name);
+        program.arg("--data-dir", node.data_dir.display());
+        program.pass_settings_with("--config");
+        program.set("listen_api", node.api);
+        program.set("listen_peer", node.peer);
+        program.set("listen_http", node.http);
+        program.set("join", peers.join(","));
+        program.set("bootstrap_expect", self.nodes.len());
+        program.set("secrets_key_file", self.security.secrets_key().display());
+        program.set("volume_store", &self.store);
+        self.args.volumes.configure_server(&mut program);
+        self.with_common_settings(program)
     }
 
     /// The process of a node or an agent, by its name.
-    pub fn program(&self, name: &str) -> Program {
+    pub fn program(&self, name: &str) -> Result<Program> {
         match self.nodes.iter().find(|node| node.name == name) {
-            Some(node) => self.server_program(node),
+            Some(node) => Ok(self.server_program(node)),
             None => self.agent_program(name),
         }
     }
 
-    /// The process of an agent. The machine's CPU and memory are divided among the agents.
-    pub fn agent_program(&self, agent_id: &str) -> Program {
-        let agents = self.agent_count() as u64;
-        let runtime = match self.isolation.runtime() {
-            Runtime::Oci => "oci",
-            Runtime::Process => "process",
-            Runtime::Containerd => "containerd",
-            Runtime::Qemu => "qemu",
-            Runtime::Simulated => "simulated",
-        };
-        let mut program = Program::new(agent_id, "agent");
-        program.arg("--agent-id", agent_id).arg("--data-dir", self.root.join(agent_id).display());
+    /// The process of an agent.
+    pub fn agent_program(&self, agent_id: &str) -> Result<Program> {
+        let mut program = Program::new(&self.root, agent_id, "agent");
+        program.arg("--agent-id", agent_id);
+        program.arg("--data-dir", self.root.join(agent_id).display());
+        // The user's file stays a file of its own, so that errors name its lines and SIGHUP reads it again.
+        program.pass_settings_with("--dev-config");
+        if let Some(file) = &self.args.agent_file {
+            program.arg("--config", file.display());
+        }
+        if self.agents_per_process > 1 {
+            program.arg("--count", self.agents_per_process);
+        }
+        program.settings.extend(self.args.agent.settings()?);
         program
-            .arg("--servers", self.servers().join(","))
-            .arg("--runtime", runtime)
-            .arg("--slots", self.args.slots());
-        if let Some(address) = &self.args.containerd_address {
-            program.arg("--containerd-address", address.display());
-        }
-        let QemuArgs { qemu, vm_kernel, vm_cpu_level, vm_accel } = &self.args.virtual_machines;
-        if let Some(choice) = vm_accel {
-            program.arg("--vm-accel", choice);
-        }
-        if let Some(level) = vm_cpu_level {
-            program.arg("--vm-cpu-level", level);
-        }
-        for (flag, path) in [("--qemu", qemu), ("--vm-kernel", vm_kernel)] {
-            if let Some(path) = path {
-                program.arg(flag, path.display());
-            }
-        }
+            .settings
+            .extend(self.args.site.agent_settings(&self.root.join(TRUSTED), self.args.agent.network_nat));
+        program.set_all(self.args.virtual_machines.settings());
+        program.set("servers", self.servers().join(","));
+        program.set("runtime", self.isolation.runtime());
         if self.isolation.is_mixed() && !self.args.file_sets("host_programs") {
-            program.flag("--host-programs");
+            program.set("host_programs", true);
         }
-        for (class, runtime) in &self.args.runtime_classes {
-            program.arg("--runtime-class", format!("{class}={runtime}"));
-        }
-        for dir in &self.args.host_dirs {
-            program.arg("--host-dir", dir);
-        }
-        if self.args.allow_save_memory {
-            program.flag("--allow-save-memory");
-        }
-        if self.args.allow_nesting {
-            program.flag("--allow-nesting");
-        }
-        if self.args.userns {
-            program.flag("--userns");
-        }
-        let number = self.agents.iter().position(|agent| agent == agent_id);
-        if let Some(network) = number.and_then(|number| self.networks.get(number)) {
-            program.flag("--network-nat");
-            program.arg("--network-subnet", network);
-            for server in &self.args.network_dns {
-                program.arg("--network-dns", server);
-            }
-            for network in &self.args.network_allow {
-                program.arg("--network-allow", network);
-            }
-            match &self.args.network_proxy {
-                Some(url) if url.contains('@') => {
-                    program.secret("--network-proxy", "SANDKEEPER_NETWORK_PROXY", url)
-                }
-                Some(url) => _ = program.arg("--network-proxy", url),
-                None => {}
-            }
-        }
-        self.args.volumes.configure_agent(&mut program);
-        if self.played > 1 {
-            program.arg("--count", self.played);
-        }
-        self.add_site(&mut program);
+        self.add_capacity(&mut program);
+        self.add_network(&mut program);
+        Ok(self.with_common_settings(program))
+    }
+
+    /// Divides the machine's CPU and memory among the agents.
+    fn add_capacity(&self, agent: &mut Program) {
+        let agents = self.agent_count() as u64;
+        agent.set("slots", self.args.slots());
         if !self.args.file_sets("cpu") {
-            program.arg("--cpu", format!("{}m", machine::cpu_millis() / agents));
+            agent.set("cpu", format!("{}m", machine::cpu_millis() / agents));
         }
         if let Some(memory) = machine::memory_bytes().filter(|_| !self.args.file_sets("memory")) {
-            program.arg("--memory", memory / agents);
+            agent.set("memory", memory / agents);
         }
-        self.common(program)
+        self.args.volumes.configure_agent(agent);
     }
 
-    fn add_site(&self, agent: &mut Program) {
-        let site = &self.args.site;
-        if let Some(file) = &self.args.agent_file {
-            agent.arg("--config", file.display());
-        }
-        if !site.proxy.is_empty() && !self.args.file_sets("network_proxy_all") {
-            agent.flag("--network-proxy-all");
-        }
-        if !site.authorities.is_empty() {
-            agent.arg("--network-ca", self.root.join(TRUSTED).join(AUTHORITIES).display());
-        }
-        if !site.registry_mirrors.is_empty() {
-            agent.arg("--registry-mirror", &site.registry_mirrors);
+    /// Replaces the cluster's subnet by the agent's share of it, and adds the proxy.
+    fn add_network(&self, agent: &mut Program) {
+        let index = self.agents.iter().position(|name| *name == agent.name);
+        let Some(subnet) = index.and_then(|index| self.networks.get(index)) else { return };
+        agent.set("network_subnet", subnet);
+        match self.args.agent.network_proxy.clone() {
+            Some(value) if value.contains('@') => {
+                agent.add_secret(Secret {
+                    flag: "--network-proxy",
+                    variable: "SANDKEEPER_NETWORK_PROXY",
+                    value,
+                });
+            }
+            Some(url) => agent.set("network_proxy", url),
+            None => {}
         }
     }
 
-    fn common(&self, mut program: Program) -> Program {
+    fn with_common_settings(&self, mut program: Program) -> Program {
         program.variables = self.args.site.variables(&self.root.join(TRUSTED));
         if let Some(dir) = self.security.tls_dir(&program.name) {
-            program.arg("--tls-dir", dir.display());
+            program.set("tls_dir", dir.display());
         }
         self.with_logs_and_traces(program)
     }
 
-    /// Adds the last flags of every process.
+    /// Adds the settings that every process has.
     pub fn with_logs_and_traces(&self, mut program: Program) -> Program {
-        for flag in self.traces.flags() {
-            program.flag(&flag);
-        }
+        program.set_all(self.traces.settings());
         let has_own_level = self.agents.contains(&program.name) && self.args.file_sets("log_level");
         if !has_own_level || self.args.log_level != filter::DEFAULT {
             program.arg("--log-level", &self.args.log_level);
         }
-        program.arg(EXIT_WITH_PARENT, std::process::id());
         program
     }
 }
