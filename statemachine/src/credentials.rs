@@ -19,7 +19,7 @@ impl State {
         self.token_for_call(proof.hash(), now, now)
     }
 
-    /// The same for a call that is already open. It outlasts the overlap of a rotation.
+    /// Like [`Self::authenticate`], for a call that is already open. It outlasts the overlap of a rotation.
     ///
     /// # Errors
     /// [`Rejection::Unauthenticated`].
@@ -28,7 +28,7 @@ impl State {
     }
 
     /// Whether work that began with the secret of this hash may continue.
-    pub(crate) fn keeps_calls_of(&self, hash: Digest, now: Timestamp) -> bool {
+    pub(crate) fn accepts_open_calls_of(&self, hash: Digest, now: Timestamp) -> bool {
         self.token_for_call(hash, Timestamp(i64::MIN), now).is_ok()
     }
 
@@ -114,7 +114,7 @@ impl State {
                 && (held.is_empty() || held.iter().any(|held| self.is_known_not_to_isolate(&held.agent))),
             network: template.network.mode == Some(NetworkMode::Host)
                 || held.iter().any(|held| held.connection.mode == NetworkMode::Host),
-            nesting: template.options().nesting.is_some(),
+            nesting: template.options().has_nesting(),
         }
     }
 

@@ -476,7 +476,7 @@ pub enum TtlMode {
     Exact,
     /// It is cut to the end of the sandbox's lifetime.
     Capped,
-    /// Like `Capped`, but it never makes the sandbox expire earlier.
+    /// Like [`Self::Capped`], but it never makes the sandbox expire earlier.
     Extend,
 }
 

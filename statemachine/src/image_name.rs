@@ -34,12 +34,9 @@ impl FromStr for BlobDigest {
     type Err = &'static str;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let hex = text.strip_prefix("sha256:").filter(|hex| !hex.contains(char::is_uppercase));
-        // Only blake3's hexadecimal parser is used here.
-        let bytes = hex.and_then(|hex| blake3::Hash::from_hex(hex).ok());
-        bytes
-            .map(|bytes| Self(bytes.into()))
-            .ok_or("must be \"sha256:\" and 64 lower-case hexadecimal digits")
+        let digits = text.strip_prefix("sha256:").filter(|digits| !digits.contains(char::is_uppercase));
+        let bytes = digits.and_then(|digits| hex::FromHex::from_hex(digits).ok());
+        bytes.map(Self).ok_or("must be \"sha256:\" and 64 lower-case hexadecimal digits")
     }
 }
 

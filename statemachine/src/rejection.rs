@@ -279,7 +279,7 @@ impl Rejection {
         self.reason().name()
     }
 
-    /// The same as a type.
+    /// The [code](Self::code) as a type.
     pub fn reason(&self) -> Reason {
         match self {
             Self::Invalid(_) => Reason::Invalid,

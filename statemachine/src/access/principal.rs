@@ -147,7 +147,7 @@ pub enum Credential {
 pub struct TokenId(u128);
 
 impl TokenId {
-    pub(crate) fn of(hash: &Digest) -> Self {
+    pub(crate) fn from_hash(hash: &Digest) -> Self {
         Self(hash.0[..16].iter().fold(0, |id, byte| id << 8 | u128::from(*byte)))
     }
 
@@ -191,7 +191,7 @@ impl TokenProof {
 
     /// The id of the token, if this is its first secret.
     pub fn token_id(&self) -> TokenId {
-        TokenId::of(&self.hash())
+        TokenId::from_hash(&self.hash())
     }
 }
 

@@ -94,13 +94,18 @@ impl Quota {
         }
     }
 
-    /// Each limit with its name, its part of a usage, and its format.
     fn dimensions(&self) -> [Dimension; 4] {
+        let dimension = |name, limit, part: fn(&Usage) -> u64, format: fn(u64) -> String| Dimension {
+            name,
+            limit,
+            part,
+            format,
+        };
         [
-            ("sandboxes", self.sandboxes, |used| used.sandboxes, |count| count.to_string()),
-            ("CPU", self.cpu_millis, |used| used.cpu_millis, |millis| format!("{millis}m")),
-            ("memory", self.memory_bytes, |used| used.memory_bytes, format_size),
-            ("storage", self.storage_bytes, |used| used.storage_bytes, format_size),
+            dimension("sandboxes", self.sandboxes, |used| used.sandboxes, |count| count.to_string()),
+            dimension("CPU", self.cpu_millis, |used| used.cpu_millis, |millis| format!("{millis}m")),
+            dimension("memory", self.memory_bytes, |used| used.memory_bytes, format_size),
+            dimension("storage", self.storage_bytes, |used| used.storage_bytes, format_size),
         ]
     }
 
@@ -113,7 +118,7 @@ impl Quota {
     /// Why a usage change is rejected. A namespace over its quota may still make changes that do not raise its usage.
     /// A permanent objection goes before the others.
     pub(crate) fn objection(&self, before: &Usage, after: &Usage) -> Option<Objection> {
-        let exceeded = self.dimensions().into_iter().filter_map(|(name, limit, part, format)| {
+        let exceeded = self.dimensions().into_iter().filter_map(|Dimension { name, limit, part, format }| {
             let used = part(before);
             let wanted = part(after);
             let limit = limit.filter(|limit| wanted > used && wanted > *limit)?;
@@ -187,11 +192,19 @@ impl fmt::Display for Objection {
     }
 }
 
-type Dimension = (&'static str, Option<u64>, fn(&Usage) -> u64, fn(u64) -> String);
+/// One limit of a [`Quota`].
+struct Dimension {
+    /// Its name in messages.
+    name: &'static str,
+    limit: Option<u64>,
+    /// The part of a usage that it limits.
+    part: fn(&Usage) -> u64,
+    format: fn(u64) -> String,
+}
 
 impl fmt::Display for Quota {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let limits = self.dimensions().map(|(name, limit, _, format)| {
+        let limits = self.dimensions().map(|Dimension { name, limit, format, .. }| {
             format!("{name} {}", limit.map_or_else(|| "unlimited".to_owned(), format))
         });
         f.write_str(&limits.join(", "))

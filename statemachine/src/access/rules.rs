@@ -3,6 +3,7 @@
 use std::fmt;
 use std::time::Duration;
 
+use sandkeeper_vocabulary::nanos::SECOND;
 use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
 
@@ -128,7 +129,7 @@ impl Amounts {
     }
 
     pub(crate) fn ttl_nanos(&self) -> Option<i64> {
-        self.ttl_seconds.map(|seconds| seconds.cast_signed().saturating_mul(1_000_000_000))
+        self.ttl_seconds.map(|seconds| seconds.cast_signed().saturating_mul(SECOND))
     }
 
     fn zip<T>(self, other: Amounts<T>, pick: impl Fn(Option<u64>, Option<T>) -> Option<u64>) -> Self {

@@ -16,9 +16,6 @@ use crate::values::ids::{Digest, Label, Timestamp};
 pub struct SshKeyId(u64);
 
 impl SshKeyId {
-    /// The label with the id of the key that owns a box.
-    pub(crate) const LABEL: &str = "sandkeeper/ssh-key";
-
     /// The id of the key with this SHA-256.
     pub fn of(digest: &Digest) -> Self {
         Self(digest.0[..8].iter().fold(0, |id, byte| id << 8 | u64::from(*byte)))
@@ -163,7 +160,7 @@ pub enum SshCommand {
     SetHostKey {
         /// The new key.
         key: SshHostKey,
-        /// The same seed, sealed with an older secrets key. None: there is no host key yet.
+        /// The current key: the seed of `key`, sealed with an older secrets key. None: there is no host key yet.
         replaces: Option<SshHostKey>,
     },
     /// Like [`Self::Add`], for a caller who has signed with the private key.

@@ -1,5 +1,6 @@
 //! The record of a token.
 
+use sandkeeper_vocabulary::nanos::DAY;
 use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
 
@@ -8,7 +9,7 @@ use crate::encoding::tags;
 use crate::values::ids::{Digest, Label, Timestamp};
 
 /// The lifetime of a control node's join token, which is worth the whole cluster. That of agents may last ten years.
-pub const MAX_JOIN_TTL_NANOS: i64 = 24 * 3600 * 1_000_000_000;
+pub const MAX_JOIN_TTL_NANOS: i64 = DAY;
 /// The uses of a control node's join token. The record of any join token lists this many of its latest uses.
 pub const MAX_JOIN_USES: u32 = 500;
 
@@ -111,7 +112,7 @@ impl TokenState {
 impl Token {
     /// Its id.
     pub fn id(&self) -> TokenId {
-        TokenId::of(self.first_hash())
+        TokenId::from_hash(self.first_hash())
     }
 
     pub(crate) fn first_hash(&self) -> &Digest {

@@ -30,10 +30,11 @@ impl State {
             }
             AccessEvent::TokenRevoked(name) => {
                 self.remove_ssh_keys(Some(&SshKeyOrigin::Token(name.as_str().into())));
-                return drop(self.existing_token(name));
+                self.take_existing_token(name);
+                return;
             }
             AccessEvent::JoinTokenUsed { token, joined } => {
-                let mut token = self.existing_token(token);
+                let mut token = self.take_existing_token(token);
                 let changed = Arc::make_mut(&mut token);
                 // No token from before version 18 has more uses.
                 if changed.joined.len() == MAX_JOIN_USES as usize {
@@ -74,15 +75,17 @@ impl State {
                         SshKey { expires: *expires, ..key }.into(),
                     )));
                 }
-                let mut token = Arc::unwrap_or_clone(self.existing_token(name));
+                let mut token = Arc::unwrap_or_clone(self.take_existing_token(name));
                 token.spec.hash = *hash;
                 token.rotation = Some(rotation.clone());
                 token.expires = *expires;
-                token.signing_key.take_if(|_| rotation.earlier.is_empty());
+                if rotation.earlier.is_empty() {
+                    token.signing_key = None;
+                }
                 AccessRecord::Token(token.into())
             }
             AccessEvent::SigningKeySet { name, sealed } => {
-                let mut token = self.existing_token(name);
+                let mut token = self.take_existing_token(name);
                 Arc::make_mut(&mut token).signing_key = Some(sealed.clone());
                 AccessRecord::Token(token)
             }
@@ -162,8 +165,8 @@ impl State {
         self.tokens().map(|token| &token.spec.name).filter(|name| !kept.contains(name)).cloned().collect()
     }
 
-    /// Takes a token out of the state.
-    fn existing_token(&mut self, name: &Label) -> Arc<Token> {
+    /// Removes a token from the state. A caller that only changes it puts it back.
+    fn take_existing_token(&mut self, name: &Label) -> Arc<Token> {
         let token = self.take_token(name);
         token
             .unwrap_or_else(|| panic!("event {} refers to token {name}, which does not exist", self.revision))

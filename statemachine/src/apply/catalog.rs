@@ -39,7 +39,7 @@ impl State {
             }
             CatalogChange::Removed(keys) => {
                 for key in keys {
-                    self.take_existing(namespace, key);
+                    self.take_existing_item(namespace, key);
                 }
             }
             CatalogChange::BuildFinished(id, result) => {
@@ -58,7 +58,7 @@ impl State {
         }
     }
 
-    fn take_existing(&mut self, namespace: &Label, key: &ItemKey) -> CatalogRecord {
+    fn take_existing_item(&mut self, namespace: &Label, key: &ItemKey) -> CatalogRecord {
         let record = self.take_catalog_record(namespace, key);
         record.unwrap_or_else(|| {
             panic!("event {} refers to {key:?} of {namespace}, which does not exist", self.revision)
@@ -67,7 +67,7 @@ impl State {
 
     /// Sets an item's time, and the state of a blob that is not damaged.
     fn touch(&mut self, namespace: &Label, key: &ItemKey, time: Timestamp, state: BlobState) {
-        let mut record = self.take_existing(namespace, key);
+        let mut record = self.take_existing_item(namespace, key);
         if let Item::Blob(blob) = &mut record.item
             && blob.state != BlobState::Damaged
         {
@@ -77,7 +77,7 @@ impl State {
     }
 
     fn finish_build(&mut self, namespace: &Label, id: Uuid, result: BuildResult, time: Timestamp) {
-        let mut record = self.take_existing(namespace, &ItemKey::Build(id));
+        let mut record = self.take_existing_item(namespace, &ItemKey::Build(id));
         let Item::Build(build) = &mut record.item else { unreachable!("a key has the kind of its item") };
         assert!(build.input().is_some(), "build {id} finishes twice");
         Arc::make_mut(build).progress = BuildProgress::Finished(time, result);

@@ -19,6 +19,7 @@ impl State {
                 if *governs_existing {
                     self.govern_all(namespace);
                 }
+                // A namespace has a policy of its own or an exemption, never both.
                 self.remove_egress(|table| table.take_exemption(namespace));
                 EgressRecord::Policy(namespace.clone(), Arc::clone(rules))
             }

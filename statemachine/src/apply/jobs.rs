@@ -36,7 +36,8 @@ impl State {
                 self.put_job(Job { callback: None, ..job });
             }
             JobEvent::Deleted => {
-                assert!(self.take_job(&id).is_some(), "job {id} is deleted, but does not exist")
+                let deleted = self.take_job(&id);
+                assert!(deleted.is_some(), "job {id} is deleted, but does not exist");
             }
         }
     }

@@ -55,8 +55,8 @@ impl State {
     /// # Panics
     /// On an impossible event; see the module.
     pub fn apply(&mut self, entry: &Entry, term: Term) -> Applied {
-        let moved = entry.base_revision != self.revision && !planted(Bug::BaseRevisionIgnored);
-        if moved || entry.decided_term != term {
+        let is_stale = entry.base_revision != self.revision && !planted(Bug::BaseRevisionIgnored);
+        if is_stale || entry.decided_term != term {
             return Applied::Skipped;
         }
         if planted(Bug::RequestIdsNotReplicated) {
@@ -196,6 +196,7 @@ impl State {
                 cluster.restored = Some(Restored { from, revision, time, backup_time, confirmed: false });
                 cluster.id = *cluster_id;
                 cluster.predecessor = None;
+                // The old cluster may have gone on after the backup. Each of these undoes what would then be unsafe or untrue.
                 self.release_all_instances(*cluster_id);
                 self.fail_all_jobs(time);
                 self.fail_all_builds(time);
@@ -220,6 +221,7 @@ impl State {
             _ => unreachable!("apply_event passes only cluster events here"),
         }
         self.put_cluster(cluster);
+        // Meters count only once the record has the new version.
         if cluster.metered_since == Some(time) {
             self.start_meters();
         }
@@ -261,6 +263,7 @@ impl State {
             EventKind::AgentRegistered(spec) => {
                 let changes_kind = agent.spec.runs_virtual_machines() != spec.runs_virtual_machines();
                 agent.spec = Arc::new((**spec).clone());
+                // A virtual machine without a memory limit still reserves memory, so the same sandboxes take another sum.
                 if changes_kind {
                     let taken =
                         self.held_by(id).map(|(held, _)| agent.allocation_of(held.spec.template.resources));
@@ -296,8 +299,9 @@ impl State {
             }
             _ => unreachable!("apply_event passes only agent events here"),
         }
-        let is_operators = matches!(kind, EventKind::AgentCordoned | EventKind::AgentDraining { .. });
-        if is_operators || !agent.cordoned || self.cluster_version() < KEPT_SETTINGS_SINCE {
+        // A cordon keeps the operator's reason through losses and restarts of the agent.
+        let is_from_operator = matches!(kind, EventKind::AgentCordoned | EventKind::AgentDraining { .. });
+        if is_from_operator || !agent.cordoned || self.cluster_version() < KEPT_SETTINGS_SINCE {
             agent.reason.clone_from(&header.reason);
         }
         agent.revision = self.revision;
@@ -345,14 +349,14 @@ impl State {
     fn apply_to_sandbox(&mut self, header: &Header, kind: &EventKind, time: Timestamp) {
         let id = subject_sandbox(header);
         let revision = self.revision;
-        let mut used = None;
+        let mut used_mounts = None;
         let mut turn = None;
         let version = self.cluster_version();
-        let mut held = 0;
+        let mut held_before = 0;
         let found = self.change_sandbox(id, |sandbox| {
-            held = sandbox.status.held.len();
+            held_before = sandbox.status.held.len();
             if matches!(kind, EventKind::SandboxRunning { .. }) {
-                used.clone_from(&sandbox.spec.template.volumes);
+                used_mounts.clone_from(&sandbox.spec.template.volumes);
             }
             // An allocation that follows at once takes no turn.
             if matches!(kind, EventKind::SandboxAllocated { .. }) && sandbox.status.queued + 1 < revision {
@@ -368,37 +372,49 @@ impl State {
         if let Some(turn) = turn.filter(|_| version >= TEAMS_SINCE) {
             self.put_meter(MeterRecord::Turn(turn, time));
         }
-        self.review_trust(id, held);
-        self.mark_pins_used(used.as_deref().unwrap_or_default());
-        if let EventKind::SandboxFilesKept(image) = kind {
-            self.change_spec(id, |_, spec| SharedSpec { kept_files: image.clone(), ..spec.clone() });
+        self.review_trust(id, held_before);
+        self.mark_pins_used(used_mounts.as_deref().unwrap_or_default());
+        match kind {
+            EventKind::SandboxFilesKept(image) => {
+                self.change_spec(id, |_, spec| SharedSpec { kept_files: image.clone(), ..spec.clone() });
+            }
+            EventKind::SandboxLayerChanged { layer, is_lost } => {
+                let lost_files = is_lost.then_some(());
+                self.change_spec(id, |_, spec| SharedSpec {
+                    layer: layer.clone(),
+                    lost_files,
+                    ..spec.clone()
+                });
+            }
+            EventKind::SandboxUpdated(update) => self.update_spec(id, update),
+            _ => {}
         }
-        if let EventKind::SandboxLayerChanged { layer, is_lost } = kind {
-            let lost_files = is_lost.then_some(());
-            self.change_spec(id, |_, spec| SharedSpec { layer: layer.clone(), lost_files, ..spec.clone() });
-        }
-        if let EventKind::SandboxUpdated(SandboxUpdate { keep_files: Some(()), .. }) = kind {
+    }
+
+    /// Applies the fields of an update that belong to the spec. [`change_status`] applies the others.
+    fn update_spec(&mut self, id: &SandboxId, update: &SandboxUpdate) {
+        if update.keep_files.is_some() {
             self.change_spec(id, |_, spec| SharedSpec {
                 options: SandboxOptions { keep_files: Some(()), ..spec.options().clone() }.stored(),
                 ..spec.clone()
             });
         }
-        if let EventKind::SandboxUpdated(SandboxUpdate { envs: Some(change), .. }) = kind {
+        if let Some(change) = &update.envs {
             self.change_spec(id, |_, spec| change.applied_to(spec));
         }
-        if let EventKind::SandboxUpdated(SandboxUpdate { image: Some(change), .. }) = kind {
+        if let Some(change) = &update.image {
             self.change_spec(id, |_, spec| change.applied_to(spec));
         }
-        if let EventKind::SandboxUpdated(SandboxUpdate { on_expiry: Some(on_expiry), .. }) = *kind {
+        if let Some(on_expiry) = update.on_expiry {
             self.change_spec(id, |_, spec| SharedSpec {
                 options: SandboxOptions { on_expiry, ..spec.options().clone() }.stored(),
                 ..spec.clone()
             });
         }
-        if let EventKind::SandboxUpdated(SandboxUpdate { resources: Some(resources), .. }) = *kind {
+        if let Some(resources) = update.resources {
             self.change_spec(id, |_, spec| SharedSpec { resources, ..spec.clone() });
         }
-        if let EventKind::SandboxUpdated(SandboxUpdate { egress: Some(change), .. }) = kind {
+        if let Some(change) = &update.egress {
             self.change_spec(id, |sandbox, spec| spec.with_egress(change, sandbox.mode_for_egress()));
         }
     }

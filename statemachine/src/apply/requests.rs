@@ -2,7 +2,7 @@
 
 use super::subject_agent;
 use crate::event::{Event, EventKind, RequestMemory};
-use crate::limits::FORGOTTEN_A_CREATE;
+use crate::limits::FORGOTTEN_PER_CREATE;
 use crate::spec::Mode;
 use crate::state::{
     BatchSandbox, Phase, RememberedBatch, RequestKey, RequestRecord, RequestResult, Sandbox, State,
@@ -16,26 +16,26 @@ impl State {
         let header = &event.header;
         let Some(request) = &header.request else { return };
         let Some(memory) = &request.memory else { return };
-        let result = self.came_of(event, time);
+        let result = self.request_result(event, time);
         let namespace = memory.namespace.clone();
         if let RequestId::Stream { client, sequence } = request.id {
             let namespace = namespace.expect("a stream has a namespace");
-            self.remember_answer(&StreamKey { namespace, client }, sequence, memory, result);
+            self.remember_in_stream(&StreamKey { namespace, client }, sequence, memory, result);
             return;
         }
         // A create request is kept while its sandboxes exist. Its retention starts when they are gone.
-        let made_it = matches!(
+        let is_create = matches!(
             event.kind,
             EventKind::SandboxCreated(_) | EventKind::SandboxClaimed(_) | EventKind::BatchCreated { .. }
         );
-        let ends = (!made_it).then(|| time.plus(memory.retention));
+        let ends = (!is_create).then(|| time.plus(memory.retention));
         let key = RequestKey { namespace, id: request.id.clone() };
         let digest = memory.digest;
         let retention = memory.retention;
         self.put_request(&key, RequestRecord { digest, retention, ends, result });
     }
 
-    fn came_of(&self, event: &Event, time: Timestamp) -> RequestResult {
+    fn request_result(&self, event: &Event, time: Timestamp) -> RequestResult {
         let header = &event.header;
         if let Some(volume) = &header.subject.volume {
             return RequestResult::Volume(volume.id());
@@ -84,14 +84,14 @@ impl State {
         RememberedBatch::new(revision, sandboxes.collect())
     }
 
-    fn remember_answer(
+    fn remember_in_stream(
         &mut self,
         key: &StreamKey,
         sequence: u64,
         memory: &RequestMemory,
         result: RequestResult,
     ) {
-        self.move_stream(key, |client| {
+        self.change_stream_client(key, |client| {
             client.acknowledged_below = client.acknowledged_below.max(memory.acknowledged_below);
         });
         assert!(
@@ -99,8 +99,8 @@ impl State {
             "create {sequence} of a stream is applied twice"
         );
         self.put_stream_answer(key, sequence, StreamAnswer { digest: memory.digest, result })
-            .expect("move_stream found it");
-        self.forget_acknowledged(key, FORGOTTEN_A_CREATE);
+            .expect("change_stream_client found it");
+        self.forget_acknowledged(key, FORGOTTEN_PER_CREATE);
     }
 
     pub(super) fn open_stream(&mut self, key: &StreamKey, acknowledged_below: u64, ends: Timestamp) {
@@ -109,10 +109,12 @@ impl State {
     }
 
     pub(super) fn keep_stream(&mut self, key: &StreamKey, acknowledged_below: u64, ends: Timestamp) {
-        self.move_stream(key, |client| *client = StreamClient { acknowledged_below, ends, ..*client });
+        self.change_stream_client(key, |client| {
+            *client = StreamClient { acknowledged_below, ends, ..*client }
+        });
     }
 
-    fn move_stream(&mut self, key: &StreamKey, change: impl FnOnce(&mut StreamClient)) {
+    fn change_stream_client(&mut self, key: &StreamKey, change: impl FnOnce(&mut StreamClient)) {
         let known = self.stream_client(key);
         let before = *known.unwrap_or_else(|| {
             panic!(
@@ -131,17 +133,17 @@ impl State {
     /// Retries of a failed STRONG create return the failure from now on.
     pub(super) fn end_request_of(&mut self, sandbox: &Sandbox, reason: &str, time: Timestamp) {
         // A repeated submit must find its job, which has the error.
-        let rolled_back = sandbox.spec.mode == Mode::Strong
+        let is_rolled_back = sandbox.spec.mode == Mode::Strong
             && sandbox.status.phase == Phase::Failed
-            && sandbox.spec.template.job.is_none();
-        let rolled_back = rolled_back.then(|| RequestResult::RolledBack { reason: reason.to_owned() });
+            && !sandbox.spec.template.is_job();
+        let rolled_back = is_rolled_back.then(|| RequestResult::RolledBack { reason: reason.to_owned() });
         let namespace = sandbox.spec.name.namespace.clone();
         // The id may now belong to another request, if this sandbox's request was not recorded.
         if let RequestId::Stream { client, sequence } = sandbox.spec.request_id {
             let key = StreamKey { namespace, client };
-            let made_it = |answer: &&StreamAnswer| answer.result.made(sandbox);
-            if let (Some(result), Some(answer)) =
-                (rolled_back, self.stream_answer(&key, sequence).filter(made_it))
+            if let Some(result) = rolled_back
+                && let Some(answer) = self.stream_answer(&key, sequence)
+                && answer.result.has_created(sandbox)
             {
                 let answer = StreamAnswer { digest: answer.digest, result };
                 self.put_stream_answer(&key, sequence, answer).expect("the stream was just looked up");
@@ -150,21 +152,21 @@ impl State {
         }
         let key = RequestKey { namespace: Some(namespace), id: sandbox.spec.request_id.clone() };
         // It has had no effect, like a create that was rejected, so it can be tried again.
-        if sandbox.status.has_queued_in_vain()
-            && self.requests.get_open(&key).is_some_and(|record| record.result.made(sandbox))
+        if sandbox.status.has_queue_timed_out()
+            && self.requests.get_open(&key).is_some_and(|record| record.result.has_created(sandbox))
         {
             return self.remove_request(&key);
         }
-        let open = self.requests.get_open(&key).filter(|record| record.result.made(sandbox));
+        let open = self.requests.get_open(&key).filter(|record| record.result.has_created(sandbox));
         let Some(mut record) = open.cloned() else { return };
-        let others = match &mut record.result {
+        let has_other_sandboxes = match &mut record.result {
             RequestResult::Batch(batch) => {
                 batch.live -= 1;
                 batch.live > 0
             }
             _ => false,
         };
-        record.ends = (!others).then(|| time.plus(record.retention));
+        record.ends = (!has_other_sandboxes).then(|| time.plus(record.retention));
         if let Some(result) = rolled_back {
             record.result = result;
         }
@@ -181,7 +183,7 @@ impl State {
             forgotten += 1;
         }
         while forgotten < limit {
-            let Some(key) = self.first_stream_over(until) else { return };
+            let Some(key) = self.first_expired_stream(until) else { return };
             forgotten += 1 + self.remove_stream(&key);
         }
     }

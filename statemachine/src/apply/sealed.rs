@@ -9,7 +9,8 @@ use crate::spec::shared_spec::SharedSpec;
 use crate::state::{AccessRecord, EgressRecord, SshRecord, State};
 
 impl State {
-    /// None: the record or its values do not exist.
+    /// Gives a record its new texts, which are in the order of [`Self::sealed_values`]. None: the record or its values do not
+    /// exist.
     pub(super) fn reencrypt(&mut self, Reencryption { record, texts, .. }: &Reencryption) -> Option<()> {
         let first = texts.first()?.clone();
         match record {
@@ -25,10 +26,10 @@ impl State {
                 let BuildProgress::Unfinished(input) = &mut Arc::make_mut(build).progress else {
                     return None;
                 };
-                let has_own = input.secrets.is_some();
-                input.secrets = has_own.then_some(first);
+                let has_build_secrets = input.secrets.is_some();
+                input.secrets = has_build_secrets.then_some(first);
                 if let Some(spec) = &mut input.template {
-                    set_texts(spec, &texts[usize::from(has_own)..]);
+                    set_texts(spec, &texts[usize::from(has_build_secrets)..]);
                 }
                 self.put_catalog_record(record);
             }

@@ -1,7 +1,7 @@
 //! How events change a sandbox's status.
 
 use super::subject_agent;
-use crate::event::{EventKind, Header};
+use crate::event::{EventKind, Header, SandboxUpdate};
 use crate::state::{Held, Phase, Sandbox, Status, Suspension};
 use crate::status::cause::{SaveState, StatusCause};
 use crate::status::wait::{Undo, Wait};
@@ -17,12 +17,53 @@ pub(super) fn change_status(
     time: Timestamp,
     version: u32,
 ) {
-    let kept_wait = status.wait_until.filter(|_| version >= KEPT_SETTINGS_SINCE);
     let old_cause = status.cause();
-    let mut new_reason = !matches!(
-        kind,
-        EventKind::SandboxUpdated(_) | EventKind::SandboxLeaseConfirmed { .. } | EventKind::SandboxResuming
-    );
+    let has_new_reason = replaces_reason(status, kind);
+    change_fields(status, header, kind, revision, time, version);
+    // A suspension and the terms of a wait end when the sandbox leaves the phases in which they apply.
+    status.suspension = status.suspension.filter(|suspension| match suspension {
+        Suspension::Frozen | Suspension::Resuming => matches!(status.phase, Phase::Running | Phase::Lost),
+        Suspension::Saved => matches!(status.phase, Phase::Stopped | Phase::Pending),
+    });
+    if let Some(wait) = status.wait.take() {
+        status.wait = remaining_wait(*wait, status, kind).stored();
+    }
+    if has_new_reason {
+        status.reason.clone_from(&header.reason);
+        status.recorded_cause = (version >= CAUSES_SINCE).then(|| next_cause(old_cause, header, kind));
+    }
+    status.revision = revision;
+}
+
+/// Whether an event's reason and cause become those of a sandbox that has this status before it.
+fn replaces_reason(status: &Status, kind: &EventKind) -> bool {
+    match kind {
+        EventKind::SandboxUpdated(_)
+        | EventKind::SandboxLeaseConfirmed { .. }
+        | EventKind::SandboxResuming
+        | EventKind::SandboxFilesKept(_)
+        | EventKind::SandboxLayerChanged { .. } => false,
+        EventKind::AllocationReleased { generation } => needs_generation(status, *generation),
+        _ => true,
+    }
+}
+
+/// Whether the sandbox needs a new allocation once this generation is released, because it was refused or is proven gone
+/// with its agent. Older generations are released in any phase and do not affect the current one.
+fn needs_generation(status: &Status, generation: Generation) -> bool {
+    matches!(status.phase, Phase::Allocated | Phase::Running | Phase::Lost) && generation == status.generation
+}
+
+/// Changes the fields that only some kinds of event concern.
+fn change_fields(
+    status: &mut Status,
+    header: &Header,
+    kind: &EventKind,
+    revision: Revision,
+    time: Timestamp,
+    version: u32,
+) {
+    let kept_wait = status.wait_until.filter(|_| version >= KEPT_SETTINGS_SINCE);
     match kind {
         EventKind::SandboxAllocated { generation, connection } => {
             let agent = subject_agent(header).clone();
@@ -53,28 +94,14 @@ pub(super) fn change_status(
             status.endpoints = Box::default();
         }
         EventKind::SandboxQueued { wait, until } => {
-            (status.wait, status.wait_until) = (wait.stored(), *until)
+            status.wait = wait.stored();
+            status.wait_until = *until;
         }
         EventKind::SandboxLost => {
             status.phase = Phase::Lost;
             status.wait_until = None;
         }
-        EventKind::SandboxUpdated(update) => {
-            let wanted_before = status.wanted_lease();
-            if let Some(labels) = &update.labels {
-                status.labels.clone_from(labels);
-            }
-            status.expire_time = update.expire_time.unwrap_or(status.expire_time);
-            status.failure_policy = update.failure_policy.unwrap_or(status.failure_policy);
-            status.recovery_timeout_seconds =
-                update.recovery_timeout_seconds.unwrap_or(status.recovery_timeout_seconds);
-            let wanted = status.wanted_lease();
-            if wanted != wanted_before {
-                // Until the agent confirms the new lease, either the old or the new one may be in force.
-                status.lease = status.lease.zip(wanted).map(|(old, new)| old.max(new));
-                status.lease_revision = revision;
-            }
-        }
+        EventKind::SandboxUpdated(update) => apply_update(status, update, revision),
         EventKind::SandboxLeaseConfirmed { generation } => {
             assert_eq!(*generation, status.generation, "only the current generation is leased");
             status.lease = status.wanted_lease();
@@ -104,11 +131,7 @@ pub(super) fn change_status(
         }
         EventKind::AllocationReleased { generation } => {
             release(status, *generation);
-            // The sandbox needs a new allocation if this one was refused or is proven gone with its agent. Older
-            // generations are released in any phase and do not affect the current one.
-            let wanted = matches!(status.phase, Phase::Allocated | Phase::Running | Phase::Lost);
-            new_reason = wanted && *generation == status.generation;
-            if new_reason {
+            if needs_generation(status, *generation) {
                 status.endpoints = Box::default();
                 status.refusals += u64::from(status.phase == Phase::Allocated);
                 status.phase = Phase::Pending;
@@ -129,10 +152,9 @@ pub(super) fn change_status(
         }
         EventKind::SandboxFilesKept(image) => {
             let save = if image.is_some() { SaveState::FilesKept } else { SaveState::Unsaved };
-            status.recorded_cause = Some(StatusCause { save, ..old_cause });
-            new_reason = false;
+            status.recorded_cause = Some(StatusCause { save, ..status.cause() });
         }
-        EventKind::SandboxLayerChanged { .. } => new_reason = false,
+        EventKind::SandboxLayerChanged { .. } => {}
         EventKind::SandboxResumed => {
             status.suspension = None;
             if version >= RESUME_TIME_SINCE {
@@ -141,18 +163,6 @@ pub(super) fn change_status(
         }
         _ => unreachable!("apply_event passes only sandbox events here"),
     }
-    status.suspension = status.suspension.filter(|suspension| match suspension {
-        Suspension::Frozen | Suspension::Resuming => matches!(status.phase, Phase::Running | Phase::Lost),
-        Suspension::Saved => matches!(status.phase, Phase::Stopped | Phase::Pending),
-    });
-    if let Some(wait) = status.wait.take() {
-        status.wait = remaining_wait(*wait, status, kind).stored();
-    }
-    if new_reason {
-        status.reason.clone_from(&header.reason);
-        status.recorded_cause = (version >= CAUSES_SINCE).then(|| next_cause(old_cause, header, kind));
-    }
-    status.revision = revision;
 }
 
 /// The cause after an event that replaces the reason.
@@ -222,6 +232,23 @@ pub(super) fn check_transition(sandbox: &Sandbox, kind: &EventKind, revision: Re
     let phase = sandbox.status.phase;
     let id = &sandbox.id;
     assert!(from.contains(&phase), "event {} is not valid for {} sandbox {id}", revision, phase.as_str());
+}
+
+fn apply_update(status: &mut Status, update: &SandboxUpdate, revision: Revision) {
+    let wanted_before = status.wanted_lease();
+    if let Some(labels) = &update.labels {
+        status.labels.clone_from(labels);
+    }
+    status.expire_time = update.expire_time.unwrap_or(status.expire_time);
+    status.failure_policy = update.failure_policy.unwrap_or(status.failure_policy);
+    status.recovery_timeout_seconds =
+        update.recovery_timeout_seconds.unwrap_or(status.recovery_timeout_seconds);
+    let wanted = status.wanted_lease();
+    if wanted != wanted_before {
+        // Until the agent confirms the new lease, either the old or the new one may be in force.
+        status.lease = status.lease.zip(wanted).map(|(old, new)| old.max(new));
+        status.lease_revision = revision;
+    }
 }
 
 fn allocate(status: &mut Status, allocation: Held) {

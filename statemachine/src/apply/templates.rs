@@ -45,6 +45,7 @@ impl State {
         match change {
             TemplateChange::Created { .. } => {}
             TemplateChange::Updated { spec, warm } => {
+                // Only a change of what instances are started with outdates them.
                 if spec.as_ref().is_some_and(|spec| spec.instance != template.spec.instance) {
                     template.version = revision;
                 }
@@ -55,7 +56,8 @@ impl State {
                 template.blocked = None;
             }
             TemplateChange::Shared(shared) => {
-                (template.shared, template.revision) = (shared.then_some(()), revision)
+                template.shared = shared.then_some(());
+                template.revision = revision;
             }
             TemplateChange::Deleted => return,
             TemplateChange::InstanceFailed(backoff) => template.backoff = Some(backoff.clone()),
@@ -69,7 +71,7 @@ impl State {
         for template in before.templates() {
             let disk = template.spec.instance.disk.as_ref();
             let spec = &template.spec.instance.template;
-            let taken = |state: &Self| {
+            let defaults_in = |state: &Self| {
                 let rules = state.sandbox_rules(&template.name.namespace).cloned().unwrap_or_default();
                 let defaults = rules.effective_defaults();
                 (
@@ -79,7 +81,7 @@ impl State {
                     rules.runtime_class.filter(|_| spec.runtime_class.is_none()),
                 )
             };
-            if taken(before) != taken(self) {
+            if defaults_in(before) != defaults_in(self) {
                 self.put_template(NamedTemplate { version: self.revision, ..template.clone() });
             }
         }

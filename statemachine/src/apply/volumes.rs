@@ -45,7 +45,8 @@ impl State {
             VolumeEvent::Created { .. } => {}
             VolumeEvent::Attached { generation } => {
                 let agent = subject_agent(header);
-                assert!(volume.attached.replace(*generation).is_none(), "volume {id} is attached twice");
+                assert!(volume.attached.is_none(), "volume {id} is attached twice");
+                volume.attached = Some(*generation);
                 let new = || Pin { agent: agent.clone(), since: time, attachment: time, used: false };
                 let pin = volume.pin.get_or_insert_with(new);
                 assert_eq!(pin.agent, *agent, "volume {id} is attached away from its pin");
@@ -58,12 +59,15 @@ impl State {
                 }
             }
             VolumeEvent::Detached { generation } => {
-                assert_eq!(volume.attached.take(), Some(*generation), "volume {id} has another attachment");
+                assert_eq!(volume.attached, Some(*generation), "volume {id} has another attachment");
+                volume.attached = None;
             }
             VolumeEvent::CheckpointRequested => volume.checkpoint_requested = time,
             VolumeEvent::Checkpointed { checkpoint, request } => {
                 // A sandbox may write before it is ready, and so before it is reported as running.
-                if let (Some(pin), Some(_)) = (&mut volume.pin, checkpoint) {
+                if checkpoint.is_some()
+                    && let Some(pin) = &mut volume.pin
+                {
                     pin.used = true;
                 }
                 volume.checkpoints += u64::from(checkpoint.is_some());
@@ -80,6 +84,7 @@ impl State {
                     volume.broken_pins.remove(0);
                 }
                 volume.broken_pins.push(since);
+                // Open requests are dropped without being fulfilled.
                 volume.checkpoint_requested = volume.checkpoint_done;
                 volume.cached_on = None;
             }
@@ -127,6 +132,7 @@ impl State {
             (SnapshotEvent::Created { .. }, Some(_)) => panic!("snapshot {id} is created twice"),
             (SnapshotEvent::ReadyChanged { ready }, Some(old)) => VolumeSnapshot { ready, revision, ..old },
             (SnapshotEvent::Salvaged(checkpoint), Some(old)) => {
+                // The copy of that broken pin is preserved now, so it needs no further salvage.
                 if let Some(mut volume) = self.take_volume(&old.origin.volume) {
                     volume.broken_pins.retain(|pin| Some(*pin) != old.origin.salvaged_pin);
                     self.put_volume(volume);
@@ -148,14 +154,22 @@ impl State {
     /// A new sandbox holds its volumes.
     pub(super) fn hold_volumes(&mut self, sandbox: &SandboxId, mounts: &[Mount]) {
         self.change_volumes(mounts, |volume| {
-            let free = volume.holder.replace(sandbox.clone()).is_none();
-            assert!(free || planted(Bug::AttachNotExclusive), "volume {} is held twice", volume.id);
+            assert!(
+                volume.holder.is_none() || planted(Bug::AttachNotExclusive),
+                "volume {} is held twice",
+                volume.id
+            );
+            volume.holder = Some(sandbox.clone());
         });
     }
 
     /// A removed sandbox no longer holds its volumes.
     pub(super) fn release_volumes(&mut self, sandbox: &SandboxId, mounts: &[Mount]) {
-        self.change_volumes(mounts, |volume| drop(volume.holder.take_if(|holder| holder == sandbox)));
+        self.change_volumes(mounts, |volume| {
+            if volume.holder.as_ref() == Some(sandbox) {
+                volume.holder = None;
+            }
+        });
     }
 
     /// A sandbox has run, so its agent has a copy of each of its volumes, and saved memory no longer matches them.
@@ -178,7 +192,8 @@ impl State {
             self.change_volumes(sandbox.spec.template.mounts(), |volume| volume.memory = None);
             self.change_sandbox(&sandbox.id, |sandbox| {
                 let status = &mut sandbox.record_mut().status;
-                if status.suspension.take().is_some() {
+                if status.suspension.is_some() {
+                    status.suspension = None;
                     "its memory was discarded, because its volumes may be newer than the backup"
                         .clone_into(&mut status.reason);
                     if let Some(cause) =

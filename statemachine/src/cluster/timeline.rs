@@ -6,19 +6,20 @@
 
 use std::cmp::Reverse;
 
+use sandkeeper_vocabulary::nanos::{DAY, SECOND};
 use serde::{Deserialize, Serialize};
 
 use crate::encoding::digest_of;
 use crate::values::ids::{Digest, Timestamp};
 
 /// The smallest error of cluster time that gets a correction, in nanoseconds. The leader slews smaller ones away.
-pub const MIN_TIME_CORRECTION: i64 = 5_000_000_000;
+pub const MIN_TIME_CORRECTION: i64 = 5 * SECOND;
 /// Two measurements of one error differ by less than this.
-const TOLERANCE: i64 = 1_000_000_000;
+const TOLERANCE: i64 = SECOND;
 /// The most steps, and the most gaps, that are kept.
 const MAX_KEPT: usize = 16;
 /// For this long, a correction may turn out to have followed wrong clocks.
-const DAY: i64 = 86_400_000_000_000;
+const DOUBT_PERIOD: i64 = DAY;
 
 /// Real time gains `nanos` on cluster time at `from`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -35,7 +36,7 @@ impl Step {
     /// Whether a correction by `nanos` at `now` shows that the clocks were wrong when this step was recorded.
     fn is_reversed_by(&self, nanos: i64, now: Timestamp) -> bool {
         let size = self.nanos.saturating_abs();
-        let is_doubtful = size > DAY || now < self.recorded.plus(DAY);
+        let is_doubtful = size > DOUBT_PERIOD || now < self.recorded.plus(DOUBT_PERIOD);
         is_doubtful && nanos.signum() != self.nanos.signum() && nanos.saturating_abs() > size - TOLERANCE
     }
 }

@@ -79,7 +79,7 @@ pub struct Reservations {
     pub(crate) holds: OrdMap<Label, Hold>,
 }
 
-/// An agent keeps its freed capacity for a large sandbox. See `decide/holds.rs`.
+/// An agent keeps its freed capacity for a large sandbox. See `decide/scheduling/holds.rs`.
 #[derive(Clone, Debug)]
 pub(crate) struct Hold {
     pub agent: AgentId,

@@ -13,32 +13,32 @@ use crate::values::ids::{AgentId, Timestamp};
 
 /// The most requests that one event prunes: a few milliseconds of work on every replica.
 const PRUNED_AT_ONCE: u32 = 1_000;
-/// The same for a table of more than [`LARGE_TABLE`] requests, so that pruning keeps up with any rate that fills it.
+/// Replaces [`PRUNED_AT_ONCE`] above [`LARGE_TABLE`] requests, so that pruning keeps up with any rate that fills it.
 const PRUNED_FROM_LARGE_TABLE: u32 = 3_000;
 const LARGE_TABLE: usize = 4_000_000;
 
 impl Draft {
-    pub(super) fn keep_house(&mut self, context: &mut dyn DecisionContext) -> Outcome {
+    pub(super) fn run_housekeeping(&mut self, context: &mut dyn DecisionContext) -> Outcome {
         let cause = &mut Cause::leader();
         let now = self.next_time();
-        let pool_budget = Budget::of(self);
-        let mut left = MAX_HOUSEKEEPING_EVENTS;
-        let lost: Vec<AgentId> = self.state().unsettled().take(left).cloned().collect();
+        let pool_budget = Budget::for_draft(self);
+        let mut events_left = MAX_HOUSEKEEPING_EVENTS;
+        let lost: Vec<AgentId> = self.state().unsettled().take(events_left).cloned().collect();
         for agent in lost {
-            left -= self.lose_sandboxes(cause, &agent, left);
+            events_left -= self.lose_sandboxes(cause, &agent, events_left);
         }
-        let overdue = self.state().lost_work().filter(|(_, deadline)| *deadline <= now).take(left);
+        let overdue = self.state().lost_work().filter(|(_, deadline)| *deadline <= now).take(events_left);
         for sandbox in overdue.map(|(sandbox, _)| sandbox.clone()).collect::<Vec<_>>() {
             // This fails its job or build.
             self.push_consequences(cause, &sandbox);
-            left -= 1;
+            events_left -= 1;
         }
-        let expired: Vec<Sandbox> = self.state().expired(now).take(left).cloned().collect();
+        let expired: Vec<Sandbox> = self.state().expired(now).take(events_left).cloned().collect();
         for sandbox in expired {
-            if left == 0 {
+            if events_left == 0 {
                 break;
             }
-            left = left.saturating_sub(sandbox.event_weight());
+            events_left = events_left.saturating_sub(sandbox.event_weight());
             let has_time_left = sandbox.spec.template.lifetime_end.is_none_or(|end| end > now);
             let is_due = |time: Option<Timestamp>| time.is_some_and(|time| time <= now);
             match sandbox.possible_pause().filter(|_| has_time_left) {
@@ -51,11 +51,13 @@ impl Draft {
                 None => self.terminate(cause, &sandbox, None, CauseKind::Expired.with(EXPIRED)),
             }
         }
-        left = left.saturating_sub(self.recover_pinned(left));
-        left = left.saturating_sub(self.recover_layers(left));
-        let over: Vec<Sandbox> = self.state().waited_too_long(now).take(left).cloned().collect();
-        let mut budget = left;
-        for sandbox in over {
+        let added = self.recover_pinned(events_left);
+        events_left = events_left.saturating_sub(added);
+        let added = self.recover_layers(events_left);
+        events_left = events_left.saturating_sub(added);
+        let timed_out: Vec<Sandbox> = self.state().waited_too_long(now).take(events_left).cloned().collect();
+        let mut budget = events_left;
+        for sandbox in timed_out {
             if budget == 0 {
                 break;
             }
@@ -63,21 +65,21 @@ impl Draft {
             budget = budget.saturating_sub(sandbox.event_weight() + sandbox.status.undo().map_or(0, |_| 2));
             self.end_wait(cause, &sandbox);
         }
-        let at_quota = self.in_turn(self.state().namespaces_at_quota().cloned().collect());
+        let at_quota = self.rotated(self.state().namespaces_at_quota().cloned().collect());
         self.admit_waiting(at_quota, budget);
         self.review_holds(context);
         self.delete_expired_jobs(now);
         self.remove_useless_instances(&pool_budget);
-        let contested = self.drain_further(left, context);
+        let contested = self.advance_drains(events_left, context);
         let state = self.state();
-        if state.requests.first_expired(now).is_some() || state.first_stream_over(now).is_some() {
+        if state.requests.first_expired(now).is_some() || state.first_expired_stream(now).is_some() {
             let limit =
                 if state.requests.len() > LARGE_TABLE { PRUNED_FROM_LARGE_TABLE } else { PRUNED_AT_ONCE };
             let kind = EventKind::RequestsPruned { until: now, limit };
             self.push(cause, Subject::default(), 0, kind, String::new());
         }
         if !self.state().nobody_waits() {
-            self.allocate_left_over(context);
+            self.allocate_remaining(context);
         }
         self.adjust_pools(pool_budget, contested, context);
         Outcome::Done

@@ -1,7 +1,7 @@
 //! Turns commands into events or a rejection. Only the leader decides; replicas only apply.
 //!
-//! There is one file per resource. Every decision validates before it adds its first event, so a rejection leaves the
-//! draft unchanged.
+//! There is one directory per subject. A decision validates before it adds its first event, or else runs in
+//! [`Draft::attempt`], so a rejection leaves the draft unchanged.
 
 mod access;
 mod agent;
@@ -161,8 +161,9 @@ impl Draft {
     ) -> Result<Outcome, Rejection> {
         let before = self.len();
         let revision = self.state().revision();
-        let outcome = self.decide_new(request, context);
+        let outcome = self.decide_request(request, context);
         debug_assert!(outcome.is_ok() || self.len() == before, "a refusal must not leave events behind");
+        // Quota and capacity that the command has freed go to waiting sandboxes in the same entry.
         let admitted = self.admit_to_freed_quota(before);
         if !self.state().nobody_waits() {
             let freed = freed_agents(&self.events()[before..]);
@@ -187,7 +188,8 @@ impl Draft {
         decided.ok()
     }
 
-    fn decide_new(
+    /// Authorizes a request, returns the original response to a retry, and otherwise decides the command.
+    fn decide_request(
         &mut self,
         request: &Request,
         context: &mut dyn DecisionContext,
@@ -196,8 +198,8 @@ impl Draft {
         self.authorize(request)?;
         self.principal = request.actor.principal().cloned();
         let mut cause = Cause { actor: bounded_actor(&request.actor), request: None };
-        let remembered = request.id.as_ref().filter(|_| is_callers(&request.command));
-        if let Some(caller) = remembered {
+        let caller_id = request.id.as_ref().filter(|_| records_request_id(&request.command));
+        if let Some(caller) = caller_id {
             if !(0..=MAX_DURATION_NANOS).contains(&caller.retention) {
                 return Err(Rejection::invalid("request_retention", "must be between 0 and ten years"));
             }
@@ -209,25 +211,26 @@ impl Draft {
             let namespace = request.command.namespace();
             let key = RequestKey { namespace: namespace.clone(), id: caller.id.clone() };
             let mut acknowledged_below = 0;
-            let known = if let Command::CreateInStream { position, .. } = &request.command {
+            let original = if let Command::CreateInStream { position, .. } = &request.command {
                 acknowledged_below = position.acknowledged_below;
-                self.answer_in_stream(&key, *position, digest)?
+                self.replay_in_stream(&key, *position, digest)?
             } else {
-                self.first_answer_again(&key, digest)?
+                self.replay_request(&key, digest)?
             };
-            if let Some(answer) = known {
-                return Ok(answer);
+            if let Some(original) = original {
+                return Ok(original);
             }
             let retention = caller.retention;
-            let has_room = room_for(&request.command, self.state());
-            if !has_room && !does_the_same_again(&request.command) {
+            let has_space = request_table_has_space(&request.command, self.state());
+            if !has_space && !is_idempotent(&request.command) {
                 return Err(Rejection::TooManyRequests);
             }
+            // While the table is full, an idempotent command proceeds without being recorded.
             let memory = RequestMemory { namespace, digest, retention, acknowledged_below };
-            let memory = has_room.then_some(memory);
+            let memory = has_space.then_some(memory);
             cause.request = Some(RequestRef { id: caller.id.clone(), memory });
         }
-        self.check_shares(&request.command, remembered.is_some() && !does_the_same_again(&request.command))?;
+        self.check_shares(&request.command, caller_id.is_some() && !is_idempotent(&request.command))?;
         self.within_quota(&request.command, |draft| draft.dispatch(&mut cause, &request.command, context))
     }
 
@@ -249,7 +252,7 @@ impl Draft {
             Command::RegisterAgent(spec) => self.register_agent(cause, spec),
             Command::LoseAgent { agent, incarnation } => Ok(self.lose_agent(cause, agent, *incarnation)),
             Command::ReportPressure { agent, incarnation, pressure } => {
-                Ok(self.hear_pressure(cause, agent, *incarnation, *pressure))
+                Ok(self.handle_pressure(cause, agent, *incarnation, *pressure))
             }
             Command::CordonAgent { agent, reason } => self.cordon_agent(cause, agent, reason),
             Command::DrainAgent { agent, reason, deadline, terminate } => {
@@ -260,9 +263,9 @@ impl Draft {
             Command::CorrectTime { offset } => Ok(self.correct_time(cause, *offset)),
             Command::UncordonAgent(agent) => self.uncordon_agent(cause, agent),
             Command::RecoverAgent(agent) => self.recover_agent(cause, agent),
-            Command::RemoveAgent { agent, fenced } => self.drop_agent(cause, agent, *fenced, false),
+            Command::RemoveAgent { agent, fenced } => self.remove_agent(cause, agent, *fenced, false),
             Command::RemoveAgentDiscardingVolumes { agent, fenced } => {
-                self.drop_agent(cause, agent, *fenced, true)
+                self.remove_agent(cause, agent, *fenced, true)
             }
             Command::TerminateWithoutVolumes { target, grace } => {
                 self.terminate_without_volumes(cause, target, *grace)
@@ -271,13 +274,13 @@ impl Draft {
             Command::StopKeepingFiles { target, grace } => self.stop_keeping_files(cause, target, *grace),
             Command::KeepFiles { target, image } => self.keep_files(cause, target, image),
             Command::StartSandbox { target, mode: Some(StartMode::Resume), wait, queue } => {
-                self.resume_sandbox(cause, target, Queueing::of(*wait, *queue), context)
+                self.resume_sandbox(cause, target, Queueing::new(*wait, *queue), context)
             }
             Command::StartSandbox { target, mode, wait, queue } => self.start_sandbox(
                 cause,
                 target,
                 *mode == Some(StartMode::Cold),
-                Queueing::of(*wait, *queue),
+                Queueing::new(*wait, *queue),
                 context,
             ),
             Command::ForkSandbox { target, fork } => self.fork_sandbox(cause, target, fork, context),
@@ -288,12 +291,12 @@ impl Draft {
             Command::MoveUnsent { agent, allocations } => {
                 Ok(self.move_unsent(cause, agent, allocations, context))
             }
-            Command::Report(report) => Ok(self.hear_report(cause, report, context)),
-            Command::Housekeeping => Ok(self.keep_house(context)),
+            Command::Report(report) => Ok(self.handle_report(cause, report, context)),
+            Command::Housekeeping => Ok(self.run_housekeeping(context)),
             Command::RestoreCluster { cluster_id } => self.restore_cluster(cause, *cluster_id),
             Command::ConfirmRestore => self.confirm_restore(cause),
             Command::RehomeAgents { from } => self.rehome_agents(cause, *from),
-            Command::ListUnknown { agent } => self.tell_unknown(agent.as_ref(), context),
+            Command::ListUnknown { agent } => self.list_unknown(agent.as_ref(), context),
             Command::AdoptSandboxes { agent, namespace, ids } => {
                 self.adopt_sandboxes(cause, agent, namespace, ids, context)
             }
@@ -317,28 +320,28 @@ impl Draft {
     }
 
     /// The original response, if this request is a duplicate.
-    fn first_answer_again(&self, key: &RequestKey, digest: [u8; 16]) -> Result<Option<Outcome>, Rejection> {
+    fn replay_request(&self, key: &RequestKey, digest: [u8; 16]) -> Result<Option<Outcome>, Rejection> {
         let Some(record) = self.state().requests.get(key) else { return Ok(None) };
         // An operator may have used this namespace's request id for a sandbox of another one.
         let is_foreign = matches!(&record.result, RequestResult::Sandbox { name, .. } if !self.caller_sees(&name.namespace));
         if record.digest != digest || is_foreign {
             return Err(Rejection::RequestIdReused(key.id.clone()));
         }
-        self.answer_of(&record.result).map(Some)
+        self.replay_result(&record.result).map(Some)
     }
 
     /// Converts a recorded result into the response to a retry.
-    fn answer_of(&self, result: &RequestResult) -> Result<Outcome, Rejection> {
+    fn replay_result(&self, result: &RequestResult) -> Result<Outcome, Rejection> {
         match result {
             RequestResult::Sandbox { id, name, created, revision } => {
-                Ok(self.answer_sandbox(id, name, *created, *revision, true))
+                Ok(self.outcome_by_id(id, name, *created, *revision, true))
             }
             RequestResult::RolledBack { reason } => Err(Rejection::RolledBack { reason: reason.clone() }),
-            RequestResult::Agent(id) => self.answer_agent(id),
-            RequestResult::Volume(id) => Ok(self.answer_volume(id)),
+            RequestResult::Agent(id) => self.agent_outcome(id),
+            RequestResult::Volume(id) => Ok(self.volume_outcome(id)),
             RequestResult::AgentRemoved { released, .. } => Ok(Outcome::AgentRemoved { released: *released }),
             RequestResult::Done => Ok(Outcome::Done),
-            RequestResult::Template(name) => Ok(self.answer_template(name)),
+            RequestResult::Template(name) => Ok(self.template_outcome(name)),
             RequestResult::Batch(batch) => {
                 let sandboxes = Arc::clone(&batch.sandboxes);
                 let revision = batch.revision;
@@ -348,7 +351,7 @@ impl Draft {
     }
 
     /// The sandbox's current record, or the fact that it is gone.
-    fn answer_sandbox(
+    fn outcome_by_id(
         &self,
         id: &SandboxId,
         name: &SandboxName,
@@ -362,14 +365,14 @@ impl Draft {
         }
     }
 
-    fn answer_about(&self, sandbox: &Sandbox, revision: Revision) -> Outcome {
-        self.answer_sandbox(&sandbox.id, &sandbox.spec.name, sandbox.created, revision, false)
+    fn sandbox_outcome(&self, sandbox: &Sandbox, revision: Revision) -> Outcome {
+        self.outcome_by_id(&sandbox.id, &sandbox.spec.name, sandbox.created, revision, false)
     }
 }
 
 /// Whether the command's request id is recorded. Commands from agents and the leader, and operators' cluster-wide
 /// commands, are idempotent without it.
-fn is_callers(command: &Command) -> bool {
+fn records_request_id(command: &Command) -> bool {
     match command {
         Command::CreateSandbox(_)
         | Command::CreateSandboxes(_)
@@ -427,7 +430,7 @@ fn is_callers(command: &Command) -> bool {
 
 /// Whether a repeat changes nothing however late it arrives, so that the request need not be recorded. A command that
 /// frees table space must not be blocked by a full table.
-fn does_the_same_again(command: &Command) -> bool {
+fn is_idempotent(command: &Command) -> bool {
     match command {
         Command::TerminateSandbox { target, .. } | Command::TerminateWithoutVolumes { target, .. } => {
             matches!(target.sandbox, SandboxRef::Id { .. })
@@ -440,7 +443,7 @@ fn does_the_same_again(command: &Command) -> bool {
 }
 
 /// Whether the request table has space for one more request.
-fn room_for(command: &Command, state: &State) -> bool {
+fn request_table_has_space(command: &Command, state: &State) -> bool {
     let (used, limit) = state.request_table_usage();
     let (sandboxes, reserve) = match command {
         Command::CreateSandbox(_) | Command::CreateInStream { .. } | Command::ForkSandbox { .. } => (1, 0),

@@ -21,7 +21,8 @@ impl Draft {
     pub(crate) fn push_build_result(
         &mut self,
         cause: &mut Cause,
-        (namespace, build): (&Label, &Build),
+        namespace: &Label,
+        build: &Build,
         image: Result<BlobDigest, BuildFailure>,
         log: Option<BlobDigest>,
     ) {
@@ -37,7 +38,7 @@ impl Draft {
             && let Some(why) = self.why_work_is_lost(id)
         {
             let failure = BuildFailure::new(format!("the build was interrupted, and can be repeated; {why}"));
-            self.push_build_result(&mut cause.consequence(), (&namespace, &build), Err(failure), None);
+            self.push_build_result(&mut cause.consequence(), &namespace, &build, Err(failure), None);
         }
     }
 }

@@ -33,22 +33,23 @@ impl Draft {
     /// Attaches a volume to the oldest unreleased generation of its holder. The next generation therefore gets the
     /// volume only when the previous one is proven gone. A home or disk is deleted with its sandbox.
     fn follow_holder(&mut self, cause: &mut Cause, sandbox: &Sandbox, id: &VolumeId) {
-        let ours = |volume: &&Volume| volume.holder.as_ref().is_none_or(|holder| *holder == sandbox.id);
-        let Some(volume) = self.state.volume(id).filter(ours) else { return };
+        let is_own_or_free =
+            |volume: &&Volume| volume.holder.as_ref().is_none_or(|holder| *holder == sandbox.id);
+        let Some(volume) = self.state.volume(id).filter(is_own_or_free) else { return };
         let attached = volume.attached;
         let kind = volume.name.kind;
         let now = self.state.sandbox(&sandbox.id);
-        let gone = now.is_none();
+        let is_gone = now.is_none();
         let writer = now.and_then(|now| now.status.held.iter().min_by_key(|held| held.generation)).cloned();
         let holder = Some(sandbox);
-        let changes = attached != writer.as_ref().map(|held| held.generation);
-        if let Some(generation) = attached.filter(|_| changes) {
+        let has_new_writer = attached != writer.as_ref().map(|held| held.generation);
+        if let Some(generation) = attached.filter(|_| has_new_writer) {
             self.push_volume(cause, id, holder, None, VolumeEvent::Detached { generation }, "");
         }
-        if kind == VolumeKind::Machine && !gone {
-            self.follow_machine(cause, sandbox, changes && attached.is_some());
+        if kind == VolumeKind::Machine && !is_gone {
+            self.follow_machine(cause, sandbox, has_new_writer && attached.is_some());
         }
-        if changes {
+        if has_new_writer {
             if let Some(held) = writer {
                 let event = VolumeEvent::Attached { generation: held.generation };
                 self.push_volume(cause, id, holder, Some(held.agent), event, "");
@@ -56,7 +57,7 @@ impl Draft {
                 self.push_volume(cause, id, holder, None, VolumeEvent::Unpinned, "");
             }
         }
-        if gone && kind != VolumeKind::Named {
+        if is_gone && kind != VolumeKind::Named {
             self.push_volume(cause, id, holder, None, VolumeEvent::Deleted, "its sandbox is gone");
         }
     }
@@ -73,9 +74,7 @@ impl Draft {
         let agent =
             volume.pinned_to().and_then(|agent| self.state.agent(agent)).filter(|_| was_attached && has_run);
         let has_files = self.state.volume_with_root(sandbox).is_some()
-            && agent.is_none_or(|agent| {
-                agent.spec.effective_capabilities().features.contains(Capabilities::KEEP_FILES)
-            });
+            && agent.is_none_or(|agent| agent.spec.has_feature(Capabilities::KEEP_FILES));
         let is_needed = volume.attached.is_some() || volume.memory.is_some() || has_files;
         if !is_needed && (volume.pin.is_some() || volume.head.is_some()) {
             let id = volume.id;

@@ -56,7 +56,7 @@ impl Draft {
     ) {
         let Some(spec) = self.state.sandbox(&sandbox.id).map(|now| &now.spec.template) else { return };
         let layer = layer.map(Box::new);
-        if spec.layer != layer || spec.lost_files.is_some() {
+        if spec.layer != layer || spec.has_lost_files() {
             let kind = EventKind::SandboxLayerChanged { layer, is_lost: false };
             self.push_sandbox(&mut cause.consequence(), sandbox, kind, reason);
         }

@@ -6,6 +6,7 @@ mod jobs;
 mod layers;
 
 use std::collections::BTreeMap;
+use std::convert::Infallible;
 use std::sync::Arc;
 
 use crate::access::Principal;
@@ -27,11 +28,13 @@ use crate::version::{CAUSES_SINCE, CLUSTER_VERSION};
 #[derive(Clone, Debug)]
 pub struct Draft {
     state: State,
+    /// The revision that the entry follows.
     base: Revision,
     time: Timestamp,
     events: Vec<Event>,
+    /// The encoded entry: space for its fixed part, and then the events.
     body: Vec<u8>,
-    no_room: NoRoom,
+    shortages: ShortageCache,
     /// The principal of the command that is being decided.
     pub(crate) principal: Option<Arc<Principal>>,
 }
@@ -39,7 +42,8 @@ pub struct Draft {
 /// Caches the shapes that fit on no agent, until the state changes. In a large, full fleet, one scan costs as much as
 /// many decisions, and rejected callers retry.
 #[derive(Clone, Debug, Default)]
-struct NoRoom {
+struct ShortageCache {
+    /// The revision of the state that it describes.
     at: Revision,
     shapes: BTreeMap<Shape, Shortage>,
 }
@@ -57,7 +61,7 @@ impl Cause {
         Self { actor: Actor::Leader, request: None }
     }
 
-    /// The same cause, for events that do not record the request.
+    /// A copy for further events. They name the request, but do not record it for retries.
     pub(crate) fn consequence(&self) -> Self {
         let request =
             self.request.as_ref().map(|request| RequestRef { id: request.id.clone(), memory: None });
@@ -65,7 +69,7 @@ impl Cause {
     }
 
     /// Builds the next event with this cause. Only a request's first event records the request.
-    pub(crate) fn event(
+    pub(crate) fn next_event(
         &mut self,
         subject: Subject,
         previous: Revision,
@@ -95,7 +99,7 @@ impl Draft {
             time,
             events: Vec::new(),
             body: vec![0; FIXED_BYTES],
-            no_room: NoRoom::default(),
+            shortages: ShortageCache::default(),
             principal: None,
         }
     }
@@ -140,49 +144,61 @@ impl Draft {
             self.events.truncate(events);
             self.body.truncate(bytes);
             // The cache may describe the state that was rolled back.
-            self.no_room = NoRoom::default();
+            self.shortages = ShortageCache::default();
         })
     }
 
-    /// Like `attempt`, for work that only creates sandboxes. A rollback removes them one by one. A clone of the state
+    /// Runs `work` for its result, and always rolls the draft back.
+    pub(crate) fn dry_run<T>(&mut self, work: impl FnOnce(&mut Self) -> T) -> T {
+        let Err(result) = self.attempt(|draft| Err::<Infallible, T>(work(draft)));
+        result
+    }
+
+    /// Like [`Self::attempt`], for work that only creates sandboxes. A rollback removes them one by one. A clone of the state
     /// would cost more even on success, because shared nodes are copied on write.
     pub(crate) fn attempt_creates<T, E>(
         &mut self,
         work: impl FnOnce(&mut Self) -> Result<T, E>,
     ) -> Result<T, E> {
-        let before = (self.state.revision, self.state.last_time, self.state.meters.clone());
+        let revision = self.state.revision;
+        let last_time = self.state.last_time;
+        let meters = self.state.meters.clone();
         let timeline = self.state.timeline.clone();
         let events = self.events.len();
         let bytes = self.body.len();
         work(self).inspect_err(|_| {
             for event in self.events.drain(events..).rev() {
                 match (event.kind, event.header.subject.sandbox) {
-                    (EventKind::SandboxCreated(_), Some((id, _))) => drop(self.state.remove_sandbox(&id)),
+                    (EventKind::SandboxCreated(_), Some((id, _))) => {
+                        self.state.remove_sandbox(&id);
+                    }
                     (EventKind::SandboxAllocated { .. }, _) => {}
                     _ => unreachable!("a create produces no other events"),
                 }
             }
-            (self.state.revision, self.state.last_time, self.state.meters) = before;
+            self.state.revision = revision;
+            self.state.last_time = last_time;
+            self.state.meters = meters;
             self.state.timeline = timeline;
             self.body.truncate(bytes);
-            self.no_room = NoRoom::default();
+            self.shortages = ShortageCache::default();
         })
     }
 
     /// The cached shortage of a shape that is known to fit nowhere.
     pub(crate) fn known_shortage(&self, shape: &Shape) -> Option<Shortage> {
-        let known = self.no_room.at == self.state.revision();
-        self.no_room.shapes.get(shape).filter(|_| known).cloned()
+        let is_current = self.shortages.at == self.state.revision();
+        self.shortages.shapes.get(shape).filter(|_| is_current).cloned()
     }
 
-    /// Computes the shortage of a shape that fits nowhere.
+    /// Computes and caches the shortage of a shape that fits nowhere.
     pub(crate) fn find_shortage(&mut self, shape: &Shape, constraints: Constraints<'_>) -> Shortage {
         let now = self.state.revision();
         let shortage = shortage_under(&self.state, shape, constraints);
-        if self.no_room.at != now {
-            self.no_room = NoRoom { at: now, shapes: BTreeMap::new() };
+        if self.shortages.at != now {
+            self.shortages = ShortageCache { at: now, shapes: BTreeMap::new() };
         }
-        self.no_room.shapes.insert(shape.clone(), shortage.clone());
+        self.shortages.shapes.insert(shape.clone(), shortage.clone());
         shortage
     }
 
@@ -237,7 +253,7 @@ impl Draft {
         // The record may be older than the last event of this draft about it.
         let previous = self.state.sandbox(&sandbox.id).map_or(0, |now| now.status.revision);
         let reason = reason.into();
-        let mut event = cause.event(subject, previous, kind, reason.text);
+        let mut event = cause.next_event(subject, previous, kind, reason.text);
         if reason.cause != StatusCause::default() && self.state.cluster_version() >= CAUSES_SINCE {
             event.header.cause = Some(reason.cause);
         }
@@ -254,7 +270,7 @@ impl Draft {
     ) {
         let previous = self.state.agent(agent).map_or(0, |agent| agent.revision);
         let reason = reason.into();
-        let mut event = cause.event(Subject::of_agent(agent), previous, kind, reason.text);
+        let mut event = cause.next_event(Subject::of_agent(agent), previous, kind, reason.text);
         event.header.cause = Some(reason.cause).filter(|cause| *cause != StatusCause::default());
         self.push_all([event]);
     }
@@ -267,7 +283,7 @@ impl Draft {
         kind: EventKind,
         reason: String,
     ) {
-        self.push_all([cause.event(subject, previous, kind, reason)]);
+        self.push_all([cause.next_event(subject, previous, kind, reason)]);
     }
 
     /// Adds events, and applies them to the working copy.

@@ -45,27 +45,6 @@ pub struct AgentSpec {
 }
 
 impl AgentSpec {
-    /// Whether it has the pool, labels and capabilities for sandboxes of this shape.
-    pub fn could_run(&self, shape: &Shape) -> bool {
-        self.pool == shape.pool
-            && self.labels.includes(&shape.agent_selector)
-            && self.effective_capabilities().missing(shape).is_none()
-    }
-
-    /// The resources allocated on this agent for a request of `resources`. A virtual machine always reserves memory.
-    pub fn taken_by(&self, resources: Resources) -> Resources {
-        if resources.memory_bytes == 0 && self.runs_virtual_machines() {
-            return Resources { memory_bytes: DEFAULT_VM_MEMORY_BYTES, ..resources };
-        }
-        resources
-    }
-
-    pub(crate) fn runs_virtual_machines(&self) -> bool {
-        self.capabilities
-            .as_ref()
-            .is_some_and(|declared| declared.features.contains(Capabilities::VIRTUAL_MACHINES))
-    }
-
     /// An agent of the default pool, with host networking and nothing else set.
     pub fn new(agent_id: AgentId, incarnation: Incarnation, capacity: Capacity) -> Self {
         Self {
@@ -84,17 +63,44 @@ impl AgentSpec {
         }
     }
 
+    /// Whether it has the pool, labels and capabilities for sandboxes of this shape.
+    pub fn could_run(&self, shape: &Shape) -> bool {
+        self.pool == shape.pool
+            && self.labels.includes(&shape.agent_selector)
+            && self.effective_capabilities().missing(shape).is_none()
+    }
+
+    /// What a sandbox that requests `resources` takes of this agent. That is the request itself, except that a virtual machine
+    /// without a memory limit gets a default size.
+    pub fn taken_by(&self, resources: Resources) -> Resources {
+        if resources.memory_bytes == 0 && self.runs_virtual_machines() {
+            return Resources { memory_bytes: DEFAULT_VM_MEMORY_BYTES, ..resources };
+        }
+        resources
+    }
+
+    /// Whether its [effective capabilities](Self::effective_capabilities) list a feature, whatever the sandbox.
+    pub(crate) fn has_feature(&self, name: &str) -> bool {
+        self.effective_capabilities().features.contains(name)
+    }
+
+    pub(crate) fn runs_virtual_machines(&self) -> bool {
+        self.capabilities
+            .as_ref()
+            .is_some_and(|declared| declared.features.contains(Capabilities::VIRTUAL_MACHINES))
+    }
+
     /// The declared capabilities, or else those implied by its runtime before agents declared any.
     pub fn effective_capabilities(&self) -> &Capabilities {
         self.capabilities.as_ref().unwrap_or_else(|| Capabilities::implied_by(&self.runtime))
     }
 
-    /// The spec as a cluster of this version records it. A new agent may join an old cluster; it registers again after
-    /// the upgrade.
+    /// The spec without the fields that a cluster of this version lacks, and that its older nodes could not decode. A new
+    /// agent may join an old cluster; it registers again after the upgrade.
     pub fn as_recorded(&self, cluster_version: u32) -> Cow<'_, Self> {
-        let has_all_offers =
+        let can_record_host_dirs =
             cluster_version >= HOST_DIRS_SINCE || self.effective_capabilities().host_dirs.is_none();
-        if cluster_version >= VOLUMES_SINCE && has_all_offers {
+        if cluster_version >= VOLUMES_SINCE && can_record_host_dirs {
             return Cow::Borrowed(self);
         }
         let capabilities = self.capabilities.clone().filter(|_| cluster_version >= TAGGED_FIELDS_SINCE);

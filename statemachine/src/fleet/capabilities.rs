@@ -212,6 +212,7 @@ impl Capabilities {
             }
             _ if saves_container && !has(Self::SAVE_MEMORY) => Some(Missing::Feature(Self::SAVE_MEMORY)),
             _ if shape.volumes.is_some() && !has(Self::VOLUMES) => Some(Missing::Volumes),
+            // A virtual machine with volumes always has a machine volume, so the kinds of sandbox and agent must match.
             _ if shape.volumes.is_some()
                 && !saves_container
                 && has_volume(VolumeKind::Machine) != has(Self::VIRTUAL_MACHINES) =>

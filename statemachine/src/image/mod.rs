@@ -6,12 +6,12 @@
 mod build;
 mod item;
 
+use sandkeeper_vocabulary::nanos::{DAY, HOUR, MINUTE};
+
 pub(crate) use self::build::repository_of;
 pub use self::build::{Build, BuildFailure, BuildInput, BuildProgress, BuildResult};
 pub use self::item::{BlobState, CatalogChange, CatalogEvent, Item, ItemKey, StoredBlob};
 pub use crate::image_name::ImageContent;
-
-const HOUR: i64 = 3_600_000_000_000;
 
 /// The size of a blob.
 pub const MAX_BLOB_BYTES: u64 = 64 << 30;
@@ -22,6 +22,6 @@ pub(crate) const MAX_CATALOG_BYTES: u64 = 512 << 20;
 /// How long a blob that nothing refers to is kept after its last use, in nanoseconds. It outlasts a slow push.
 pub const BLOB_GRACE: i64 = 6 * HOUR;
 /// How long an upload stays open unless it is renewed, in nanoseconds.
-pub const UPLOAD_LEASE: i64 = HOUR / 12;
+pub const UPLOAD_LEASE: i64 = 5 * MINUTE;
 /// How long a finished build is kept, in nanoseconds.
-pub(crate) const BUILD_RETENTION: i64 = 7 * 24 * HOUR;
+pub(crate) const BUILD_RETENTION: i64 = 7 * DAY;

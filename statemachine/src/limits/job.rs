@@ -3,6 +3,8 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
+use sandkeeper_vocabulary::nanos::{DAY, HOUR, MILLISECOND, SECOND};
+
 use crate::job::JobInput;
 use crate::limits::{MAX_TEXT_BYTES, Violation, check_program};
 
@@ -15,21 +17,23 @@ pub const MAX_JOB_OUTPUT_BYTES: u32 = 256 * 1024;
 /// The most bytes of all jobs, as [`crate::Job::bytes`] counts them. Every control node holds them in memory. From cluster
 /// version 17, the fixed part of a finished job does not count, because the number of jobs is limited too.
 pub const MAX_JOB_BYTES: u64 = 1 << 30;
-/// The same limit for a job with [`crate::JobOptions`], whose result may be a blob. Agents and gateways hold it in memory.
+/// The highest output limit of a job with [`crate::JobOptions`], whose result may be a blob. Agents and gateways hold it in memory.
 const MAX_BLOB_OUTPUT_BYTES: u32 = 16 << 20;
 /// The most blobs of a job: an input and an answer for each case, and some files.
 const MAX_JOB_BLOBS: usize = 2_048;
-/// The size of one of them, and of all. An agent keeps them on its disk while the job runs.
-pub(crate) const MAX_JOB_BLOB_BYTES: (u64, u64) = (1 << 30, 8 << 30);
+/// The size of one blob of a job.
+pub(crate) const MAX_JOB_BLOB_BYTES: u64 = 1 << 30;
+/// The size of all blobs of a job. An agent keeps them on its disk while the job runs.
+pub(crate) const MAX_JOB_BLOBS_TOTAL_BYTES: u64 = 8 << 30;
 /// The most jobs, whose records take about 3.6 GiB. A cluster runs up to 1,280 jobs at once, and this holds an hour of
 /// their results if each takes a second.
 pub(crate) const MAX_JOBS: u64 = 5_000_000;
 const MAX_TAG_BYTES: usize = 63;
 const MAX_URL_BYTES: usize = 2_048;
-const MIN_TIME_LIMIT: i64 = 1_000_000;
-const MAX_TIME_LIMIT: i64 = 3_600_000_000_000;
-const MIN_RETENTION: i64 = 1_000_000_000;
-const MAX_RETENTION: i64 = 86_400_000_000_000;
+const MIN_TIME_LIMIT: i64 = MILLISECOND;
+const MAX_TIME_LIMIT: i64 = HOUR;
+const MIN_RETENTION: i64 = SECOND;
+const MAX_RETENTION: i64 = DAY;
 
 /// Checks what a job runs, and how long its result is kept.
 ///

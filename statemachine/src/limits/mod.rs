@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
 use std::path::Path;
 
+use sandkeeper_vocabulary::nanos::{DAY, HOUR, MILLISECOND, SECOND};
 use smol_str::SmolStr;
 
 use crate::access::egress_rules::{EgressRules, is_network};
@@ -47,7 +48,7 @@ pub const MAX_PORTS: usize = 16;
 pub const MAX_IMAGE_MOUNTS: usize = 8;
 /// The host directories that one sandbox mounts. Each costs a mount at every start.
 pub const MAX_HOST_MOUNTS: usize = 8;
-/// The host directories that one agent offers. Placement looks at each.
+/// The host directories that one agent offers. Placement checks each.
 pub const MAX_HOST_DIRS: usize = 32;
 /// The namespaces to which one host directory is offered. They are part of the agent's record.
 pub const MAX_HOST_DIR_NAMESPACES: usize = 64;
@@ -80,17 +81,17 @@ pub const STREAM_WINDOW: u64 = 4_096;
 pub const MAX_STREAM_CLIENTS: usize = 10_000;
 /// The most acknowledged responses that one create prunes. It exceeds the one that the create adds, so the backlog
 /// shrinks. It is small, so an entry of thousands of creates applies in milliseconds.
-pub(crate) const FORGOTTEN_A_CREATE: usize = 16;
+pub(crate) const FORGOTTEN_PER_CREATE: usize = 16;
 /// The maximum TTL, capacity timeout and request retention, in nanoseconds: ten years.
-pub const MAX_DURATION_NANOS: i64 = 10 * 365 * 24 * 3600 * 1_000_000_000;
+pub const MAX_DURATION_NANOS: i64 = 10 * 365 * DAY;
 /// The maximum start timeout, in nanoseconds: one day. A slower start has hung.
-pub const MAX_START_TIMEOUT_NANOS: i64 = 24 * 3600 * 1_000_000_000;
+pub const MAX_START_TIMEOUT_NANOS: i64 = DAY;
 /// The maximum termination grace period, in nanoseconds: one hour. A terminating sandbox holds its allocation.
-pub const MAX_GRACE_NANOS: i64 = 3600 * 1_000_000_000;
+pub const MAX_GRACE_NANOS: i64 = HOUR;
 /// The minimum period and timeout of a probe, in nanoseconds: 0.1 s. An agent may probe thousands of sandboxes.
-pub const MIN_PROBE_NANOS: i64 = 100_000_000;
+pub const MIN_PROBE_NANOS: i64 = 100 * MILLISECOND;
 /// The maximum of each duration in a probe, in nanoseconds: one hour.
-pub const MAX_PROBE_NANOS: i64 = 3600 * 1_000_000_000;
+pub const MAX_PROBE_NANOS: i64 = HOUR;
 /// The maximum recovery timeout, in seconds: one day.
 pub const MAX_RECOVERY_TIMEOUT_SECONDS: u32 = 24 * 3600;
 /// The default recovery timeout, in seconds.
@@ -135,9 +136,9 @@ pub const MAX_TOKENS: usize = 10_000;
 /// Tokens that securing a cluster can keep. One event names them all.
 pub const MAX_KEPT_TOKENS: usize = 1_000;
 /// How long an expired token is kept at least, unless its name or its place is needed.
-pub const EXPIRED_TOKEN_RETENTION_NANOS: i64 = 24 * 3600 * 1_000_000_000;
+pub const EXPIRED_TOKEN_RETENTION_NANOS: i64 = DAY;
 /// The time between scheduled backups, whose names have whole seconds.
-pub const MIN_BACKUP_INTERVAL_NANOS: i64 = 1_000_000_000;
+pub const MIN_BACKUP_INTERVAL_NANOS: i64 = SECOND;
 /// The scheduled backups that are kept. The leader lists them all before and after each new one.
 pub const MAX_BACKUPS_KEPT: u32 = 10_000;
 /// The bytes of a certificate's identity, or of the id in it.
@@ -154,7 +155,7 @@ pub const MAX_SSH_KEYS_PER_NAMESPACE: usize = 256;
 pub const MAX_SSH_SIGNUPS: usize = 10_000;
 /// The bytes of an SSH key's comment.
 pub const MAX_SSH_COMMENT_BYTES: usize = 256;
-/// Templates. The leader looks at each of them five times a second.
+/// Templates. The leader checks each of them five times a second.
 pub const MAX_TEMPLATES: usize = 16_384;
 /// The templates of a namespace, for callers who are limited to it. Evaluation tools build one for each task.
 pub const MAX_TEMPLATES_OF_NAMESPACE: usize = 4_096;
@@ -186,9 +187,9 @@ pub const MAX_SECRET_LABELS: usize = 32;
 /// The bytes of all labels of a named secret.
 pub const MAX_SECRET_LABEL_BYTES: usize = 8 * 1024;
 /// The shortest idle timeout, in nanoseconds: one second.
-pub const MIN_IDLE_NANOS: i64 = 1_000_000_000;
+pub const MIN_IDLE_NANOS: i64 = SECOND;
 /// The longest idle timeout, in nanoseconds: 30 days.
-pub const MAX_IDLE_NANOS: i64 = 30 * 24 * 3600 * 1_000_000_000;
+pub const MAX_IDLE_NANOS: i64 = 30 * DAY;
 
 pub use crate::volume::{
     DEFAULT_VOLUME_BYTES, MAX_BROKEN_PINS, MAX_DISK_BYTES, MAX_MOUNTS, MAX_PINNED_VOLUMES, MAX_READY_CLONES,
@@ -217,6 +218,7 @@ impl Violation {
     }
 }
 
+/// Collects every violation of a request, so that the caller can fix them all at once.
 struct Checker(Vec<Violation>);
 
 impl Checker {
@@ -255,9 +257,9 @@ impl Checker {
         let bytes: usize = envs.clone().map(|(key, value)| key.len() + value.len() + 2).sum();
         self.at_most("envs", "bytes in total", bytes as u64, MAX_ENV_BYTES as u64);
         for (key, value) in envs {
-            let good = !key.is_empty() && !key.contains(['=', '\0']) && !value.contains('\0');
+            let is_valid = !key.is_empty() && !key.contains(['=', '\0']) && !value.contains('\0');
             self.require(
-                good,
+                is_valid,
                 "envs",
                 "a name must not be empty or contain '=', and names and values must not contain NUL",
             );
@@ -282,7 +284,8 @@ impl Checker {
         &mut self,
         field: &str,
         what: &str,
-        (most, most_bytes): (usize, usize),
+        most: usize,
+        most_bytes: usize,
         args: impl Fn() -> I,
     ) {
         self.at_most(field, format_args!("elements {what}"), args().count() as u64, most as u64);
@@ -348,10 +351,11 @@ impl Checker {
             let description = "cannot be enforced with network HOST; choose network BRIDGE";
             self.require(template.network.mode != Some(NetworkMode::Host), "egress", description);
         }
-        let good = options.idle.is_none_or(|idle| (MIN_IDLE_NANOS..=MAX_IDLE_NANOS).contains(&idle.timeout));
-        self.require(good, "idle.timeout", "must be between 1 second and 30 days");
+        let is_valid =
+            options.idle.is_none_or(|idle| (MIN_IDLE_NANOS..=MAX_IDLE_NANOS).contains(&idle.timeout));
+        self.require(is_valid, "idle.timeout", "must be between 1 second and 30 days");
         if let Some(policy) = &options.on_expiry {
-            let is_one_off = template.job.or(template.build).is_some();
+            let is_one_off = template.is_one_off();
             self.require(!is_one_off, "options.on_expiry", "cannot be set for a job or a build");
             self.expiry_policy(policy);
         }
@@ -360,17 +364,17 @@ impl Checker {
     /// Rejects what cannot be combined with nesting.
     fn nesting(&mut self, create: &CreateSandbox) {
         let spec = &create.spec.template;
-        if spec.options().nesting.is_none() {
+        if !spec.options().has_nesting() {
             return;
         }
-        let class = spec.runtime_class.as_deref().or_else(|| create.labels.get(RUNTIME_CLASS_LABEL));
+        let class = runtime_class(create);
         for (conflicts, description) in [
             (
                 spec.network.mode == Some(NetworkMode::Host),
                 "cannot be combined with network HOST; choose network BRIDGE",
             ),
             (class == Some("gvisor"), "is not supported with gVisor; choose the runtime class runc or qemu"),
-            (spec.build.is_some(), "cannot be set for a build"),
+            (spec.is_build(), "cannot be set for a build"),
             (
                 spec.job_needs.is_some_and(JobNeeds::has_cases),
                 "cannot be set for a job with cases or a compiler, or for its template",
@@ -383,11 +387,11 @@ impl Checker {
     /// Rejects what CRIU cannot save.
     fn save_memory(&mut self, create: &CreateSandbox) {
         let spec = &create.spec.template;
-        let options = create.spec.template.options();
-        if options.save_memory.is_none() {
+        let options = spec.options();
+        if !options.saves_memory() {
             return;
         }
-        let class = spec.runtime_class.as_deref().or_else(|| create.labels.get(RUNTIME_CLASS_LABEL));
+        let class = runtime_class(create);
         for (conflicts, description) in [
             (spec.image.is_empty(), "needs an image"),
             (
@@ -397,10 +401,10 @@ impl Checker {
             (class == Some("gvisor"), "is not supported with gVisor; choose the runtime class runc"),
             (class == Some("qemu"), "is only for containers; a virtual machine is saved if it has a volume"),
             (options.no_init, "cannot be combined with no_init"),
-            (options.nesting.is_some(), "cannot be combined with nesting"),
-            (options.show_limits.is_some(), "cannot be combined with show_limits"),
-            (spec.build.is_some(), "cannot be set for a build"),
-            (spec.job.is_some(), "cannot be set for a job, or for its template"),
+            (options.has_nesting(), "cannot be combined with nesting"),
+            (options.shows_limits(), "cannot be combined with show_limits"),
+            (spec.is_build(), "cannot be set for a build"),
+            (spec.is_job(), "cannot be set for a job, or for its template"),
         ] {
             self.require(!conflicts, "options.save_memory", description);
         }
@@ -426,13 +430,13 @@ impl Checker {
         let spec = &create.spec.template;
         let options = spec.options();
         let Some(mounts) = &options.host_mounts else { return };
-        let class = spec.runtime_class.as_deref().or_else(|| create.labels.get(RUNTIME_CLASS_LABEL));
+        let class = runtime_class(create);
         for (conflicts, description) in [
             (spec.image.is_empty(), "needs an image"),
             (class == Some("qemu"), "is only for containers, not for virtual machines"),
-            (options.nesting.is_some(), "cannot be combined with nesting"),
-            (options.save_memory.is_some(), "cannot be combined with save_memory"),
-            (spec.build.is_some(), "cannot be set for a build"),
+            (options.has_nesting(), "cannot be combined with nesting"),
+            (options.saves_memory(), "cannot be combined with save_memory"),
+            (spec.is_build(), "cannot be set for a build"),
             (
                 spec.job_needs.is_some_and(JobNeeds::has_cases),
                 "cannot be set for a job with cases or a compiler, or for its template",
@@ -461,12 +465,12 @@ impl Checker {
             ("options.resume_ttl", Some(policy.resume_ttl)),
         ];
         for (field, nanos) in times {
-            let good = nanos.is_none_or(|nanos| (1..=MAX_DURATION_NANOS).contains(&nanos));
-            self.require(good, field, "must be more than 0 and at most ten years");
+            let is_valid = nanos.is_none_or(|nanos| (1..=MAX_DURATION_NANOS).contains(&nanos));
+            self.require(is_valid, field, "must be more than 0 and at most ten years");
         }
-        let good = !policy.auto_resume || policy.action == crate::spec::options::IdleAction::Suspend;
+        let is_valid = !policy.auto_resume || policy.action == crate::spec::options::IdleAction::Suspend;
         self.require(
-            good,
+            is_valid,
             "options.auto_resume",
             "needs on_expiry SUSPEND, because a stopped sandbox has no processes to resume",
         );
@@ -474,15 +478,15 @@ impl Checker {
 
     fn lifecycle(&mut self, lifecycle: &Lifecycle) {
         let within = |nanos: i64, least: i64, most: i64| (least..=most).contains(&nanos);
-        let good = lifecycle.start_timeout.is_none_or(|nanos| within(nanos, 1, MAX_START_TIMEOUT_NANOS));
-        self.require(good, "start_timeout", "must be more than 0 and at most a day");
+        let is_valid = lifecycle.start_timeout.is_none_or(|nanos| within(nanos, 1, MAX_START_TIMEOUT_NANOS));
+        self.require(is_valid, "start_timeout", "must be more than 0 and at most a day");
         self.grace(lifecycle.termination_grace);
         let Some(probe) = &lifecycle.readiness else { return };
-        let good = within(probe.initial_delay, 0, MAX_PROBE_NANOS);
-        self.require(good, "readiness.initial_delay", "must be between 0 and one hour");
+        let is_valid = within(probe.initial_delay, 0, MAX_PROBE_NANOS);
+        self.require(is_valid, "readiness.initial_delay", "must be between 0 and one hour");
         for (field, nanos) in [("readiness.period", probe.period), ("readiness.timeout", probe.timeout)] {
-            let good = within(nanos, MIN_PROBE_NANOS, MAX_PROBE_NANOS);
-            self.require(good, field, "must be between 0.1 seconds and one hour");
+            let is_valid = within(nanos, MIN_PROBE_NANOS, MAX_PROBE_NANOS);
+            self.require(is_valid, field, "must be between 0.1 seconds and one hour");
         }
         match &probe.check {
             Check::Command(command) => {
@@ -498,9 +502,9 @@ impl Checker {
                 self.require(*port > 0, "readiness.http.port", "a port must be 1 to 65535");
                 let field = "readiness.http.path";
                 self.at_most(field, "bytes", path.len() as u64, MAX_TEXT_BYTES as u64);
-                let good = path.starts_with('/') && path.bytes().all(|byte| byte.is_ascii_graphic());
+                let is_valid = path.starts_with('/') && path.bytes().all(|byte| byte.is_ascii_graphic());
                 self.require(
-                    good,
+                    is_valid,
                     field,
                     "must begin with a slash and contain only ASCII characters without spaces",
                 );
@@ -509,13 +513,18 @@ impl Checker {
     }
 
     fn grace(&mut self, nanos: Option<i64>) {
-        let good = nanos.is_none_or(|nanos| (0..=MAX_GRACE_NANOS).contains(&nanos));
-        self.require(good, "termination_grace", "must be between 0 and one hour");
+        let is_valid = nanos.is_none_or(|nanos| (0..=MAX_GRACE_NANOS).contains(&nanos));
+        self.require(is_valid, "termination_grace", "must be between 0 and one hour");
     }
 
     fn done(self) -> Result<(), Vec<Violation>> {
         if self.0.is_empty() { Ok(()) } else { Err(self.0) }
     }
+}
+
+/// The runtime class that a create names, in its spec or else in the label.
+fn runtime_class(create: &CreateSandbox) -> Option<&str> {
+    create.spec.template.runtime_class.as_deref().or_else(|| create.labels.get(RUNTIME_CLASS_LABEL))
 }
 
 /// The mount paths of the volumes and the home that a create asks for.
@@ -534,7 +543,7 @@ pub fn check_create(create: &CreateSandbox) -> Result<(), Vec<Violation>> {
     let spec = &create.spec;
     check.environment_with_secrets(&spec.template.envs, spec.template.secrets.as_ref());
     let args = || spec.template.command.iter().chain(&spec.template.args);
-    check.arguments("args", "including command", (MAX_ARGS, MAX_ARG_BYTES), args);
+    check.arguments("args", "including command", MAX_ARGS, MAX_ARG_BYTES, args);
     check.at_most("image", "bytes", spec.template.image.len() as u64, MAX_TEXT_BYTES as u64);
     check.working_dir(&spec.template.working_dir);
     check.nesting(create);
@@ -565,8 +574,8 @@ pub fn check_create(create: &CreateSandbox) -> Result<(), Vec<Violation>> {
         );
     }
     if let Some(nanos) = create.wait {
-        let good = (1..=MAX_DURATION_NANOS).contains(&nanos);
-        check.require(good, "capacity_timeout", "must be more than 0 and at most ten years");
+        let is_valid = (1..=MAX_DURATION_NANOS).contains(&nanos);
+        check.require(is_valid, "capacity_timeout", "must be more than 0 and at most ten years");
     }
     check.done()
 }
@@ -582,7 +591,7 @@ pub fn check_program(
 ) -> Result<(), Vec<Violation>> {
     let mut check = Checker(Vec::new());
     check.environment(envs.iter().map(|(name, value)| (name.as_str(), value.as_str())));
-    check.arguments("command", "in total", (MAX_PROGRAM_ARGS, MAX_PROGRAM_BYTES), || command.iter());
+    check.arguments("command", "in total", MAX_PROGRAM_ARGS, MAX_PROGRAM_BYTES, || command.iter());
     check.working_dir(working_dir);
     check.done()
 }

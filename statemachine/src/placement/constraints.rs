@@ -1,7 +1,7 @@
 //! What rules out an agent beyond the state: silence, capacity that is reserved or held, and access to the volume store.
 
 use super::ports::{connect, connectable};
-use super::volumes;
+use super::volumes::{self, VolumeSpace};
 use crate::context::{DecisionContext, Hold, Reservations, StoreStatus};
 use crate::fleet::capabilities::Capabilities;
 use crate::spec::shared_spec::Shape;
@@ -16,7 +16,7 @@ pub(crate) struct Constraints<'a> {
     context: Option<&'a dyn DecisionContext>,
     reservations: Option<&'a Reservations>,
     ignores_holds: bool,
-    /// A drain looks for a destination, so the pins of the sandbox's volumes do not count.
+    /// A drain seeks a destination, so the pins of the sandbox's volumes do not count.
     pub(super) is_move: bool,
     /// The agent whose saved memory the destination must be able to restore.
     memory_source: Option<&'a Agent>,
@@ -25,8 +25,8 @@ pub(crate) struct Constraints<'a> {
 /// An agent as it will be when the sandboxes for which it keeps capacity have arrived.
 pub(super) struct Reserved {
     pub agent: Agent,
-    /// The bytes and the number of their volumes.
-    pub volumes: (u64, usize),
+    /// The space for their volumes.
+    pub volumes: VolumeSpace,
 }
 
 impl Hold {
@@ -40,7 +40,7 @@ impl Hold {
 }
 
 impl<'a> Constraints<'a> {
-    pub(crate) fn of(context: &'a dyn DecisionContext) -> Self {
+    pub(crate) fn new(context: &'a dyn DecisionContext) -> Self {
         Self { context: Some(context), reservations: context.reservations(), ..Self::default() }
     }
 
@@ -66,7 +66,7 @@ impl<'a> Constraints<'a> {
         let holder = hold.holder(state)?;
         let size = |shape: &Shape| {
             let taken = agent.spec.taken_by(shape.resources);
-            [taken.cpu_millis, taken.memory_bytes, volumes::missing(state, agent, shape).0]
+            [taken.cpu_millis, taken.memory_bytes, volumes::missing(state, agent, shape).bytes]
         };
         let is_smaller =
             size(shape).into_iter().zip(size(&holder.spec.template.shape())).any(|(own, held)| own < held);
@@ -105,8 +105,8 @@ impl<'a> Constraints<'a> {
         let mut reserved = None;
         for sandbox in self.arriving(state, agent, shape).into_iter().chain(self.holder(state, agent, shape))
         {
-            let Reserved { agent, volumes: taken } =
-                reserved.get_or_insert_with(|| Reserved { agent: agent.clone(), volumes: (0, 0) });
+            let Reserved { agent, volumes: taken } = reserved
+                .get_or_insert_with(|| Reserved { agent: agent.clone(), volumes: VolumeSpace::default() });
             let shape = sandbox.spec.template.shape();
             agent.allocated = agent.allocated.plus(agent.allocation_of(shape.resources));
             // A holder gets the slot of a sandbox that it waits for.
@@ -115,8 +115,7 @@ impl<'a> Constraints<'a> {
                 let ports = connect(agent, mode, &shape.ports, &shape.network, 0).ports;
                 agent.ports.extend(ports.iter().map(|published| published.host_port));
             }
-            let (bytes, count) = volumes::missing(state, agent, &shape);
-            *taken = (taken.0 + bytes, taken.1 + count);
+            *taken = taken.plus(volumes::missing(state, agent, &shape));
         }
         reserved
     }
@@ -135,7 +134,7 @@ impl<'a> Constraints<'a> {
             None => volume.head.is_some() && volume.cached_on.as_ref() != Some(id) && !is_prepared(volume),
         };
         if volumes::volumes(state, shape).any(needs_download)
-            && agent.spec.effective_capabilities().features.contains(Capabilities::STORE_CHECK)
+            && agent.spec.has_feature(Capabilities::STORE_CHECK)
         {
             context.store_access(id)
         } else {

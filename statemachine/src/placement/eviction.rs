@@ -2,7 +2,8 @@
 
 use std::sync::Arc;
 
-use super::{Constraints, fit};
+use super::constraints::Constraints;
+use super::fit::fit;
 use crate::spec::shared_spec::Shape;
 use crate::state::{Agent, Phase, Sandbox, State};
 
@@ -19,7 +20,7 @@ pub(crate) fn instances_to_evict(
 ) -> Option<Vec<Sandbox>> {
     candidates(state, shape).find_map(|agent| {
         let (mut leaving, live): (Vec<_>, Vec<_>) =
-            state.instances_on(agent).partition(|one| is_leaving(one));
+            state.instances_on(agent).partition(|instance| is_leaving(instance));
         leaving.retain(|_| count_leaving);
         let is_enough = |victims: &[&Sandbox]| {
             fits_without(state, agent, leaving.iter().chain(victims).copied(), shape, constraints)
@@ -27,6 +28,7 @@ pub(crate) fn instances_to_evict(
         if live.is_empty() || !is_enough(&live) {
             return None;
         }
+        // A binary search for the shortest prefix that is enough.
         let counts: Vec<usize> = (1..=live.len()).collect();
         let needed = counts.partition_point(|count| !is_enough(&live[..*count])) + 1;
         // The last one is needed. Some before it may not be, for example if it holds a port.
@@ -47,7 +49,7 @@ pub(crate) fn fits_after_evictions(state: &State, shape: &Shape, constraints: Co
         fits_without(
             state,
             agent,
-            state.instances_on(agent).filter(|one| is_leaving(one)),
+            state.instances_on(agent).filter(|instance| is_leaving(instance)),
             shape,
             constraints,
         )
@@ -91,4 +93,16 @@ pub(super) fn release(agent: &mut Agent, sandbox: &Sandbox) {
             agent.ports.remove(&published.host_port);
         }
     }
+}
+
+/// Whether one of these shapes fits on an agent once a sandbox has left it.
+pub(crate) fn any_fits_after(
+    state: &State,
+    agent: &Agent,
+    leaving: &Sandbox,
+    mut shapes: impl Iterator<Item = Shape>,
+) -> bool {
+    let mut agent = agent.clone();
+    release(&mut agent, leaving);
+    shapes.any(|shape| fit(state, &agent, &shape, Constraints::default()).is_ok())
 }

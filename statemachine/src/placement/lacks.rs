@@ -1,7 +1,9 @@
 //! Describes everything that an agent lacks for a sandbox. Placement itself stops at the first obstacle.
 
+use super::constraints::Constraints;
+use super::fit::fit_beside_reserved;
 use super::ports::{Obstacle, connectable};
-use super::{Constraints, fit_beside_reserved, volumes};
+use super::volumes::{self, VolumeSpace};
 use crate::context::StoreStatus;
 use crate::fleet::capabilities::Missing;
 use crate::spec::shared_spec::Shape;
@@ -81,8 +83,8 @@ pub(crate) fn lacks(
     if shape.has_layer_elsewhere(id) {
         lacks.push("the sandbox's files are on another agent, and not in the volume store yet".to_owned());
     }
-    if agent.spec.disk_bytes.is_some() && !volumes::have_space(state, agent, shape, (0, 0)) {
-        let wanted = volumes::missing(state, agent, shape).0;
+    if agent.spec.disk_bytes.is_some() && !volumes::have_space(state, agent, shape, VolumeSpace::default()) {
+        let wanted = volumes::missing(state, agent, shape).bytes;
         let free = state.disk_of(agent).free;
         lacks.push(if free < wanted {
             format!("insufficient disk capacity ({} MiB requested, {} MiB free)", wanted >> 20, free >> 20)

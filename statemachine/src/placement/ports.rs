@@ -33,7 +33,7 @@ pub(crate) fn network_on(agent: &Agent, shape: &Shape) -> Option<NetworkMode> {
 pub(crate) fn connectable(agent: &Agent, shape: &Shape) -> Result<NetworkMode, Obstacle> {
     let wanted = &shape.network;
     let mode = network_on(agent, shape).ok_or(Obstacle::Mode)?;
-    let (possible, free) = match mode {
+    let (is_possible, are_ports_free) = match mode {
         NetworkMode::None => (shape.ports.is_empty(), true),
         NetworkMode::Host => {
             let same = wanted.host_ports.iter().all(|(port, host_port)| port == host_port);
@@ -44,7 +44,7 @@ pub(crate) fn connectable(agent: &Agent, shape: &Shape) -> Result<NetworkMode, O
             (true, !taken && has_free_ports(agent, shape))
         }
     };
-    match (possible, free) {
+    match (is_possible, are_ports_free) {
         (false, _) => Err(Obstacle::Mode),
         (true, false) => Err(Obstacle::Ports),
         (true, true) => Ok(mode),
@@ -77,7 +77,7 @@ pub(crate) fn connect(
 ) -> Connection {
     let is_free =
         |port: &u16| !agent.ports.contains(port) && !wanted.host_ports.values().any(|fixed| fixed == port);
-    let mut free = agent.spec.port_range.from(start).filter(is_free);
+    let mut free = agent.spec.port_range.ports_from(start).filter(is_free);
     let mut choose = |port: u16| match (mode, wanted.host_ports.get(&port)) {
         (NetworkMode::Host, _) => port,
         (_, Some(fixed)) => *fixed,

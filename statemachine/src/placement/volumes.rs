@@ -6,6 +6,19 @@ use crate::state::{Agent, State, Volume};
 use crate::values::ids::AgentId;
 use crate::volume::{MAX_PINNED_VOLUMES, SavedMemory, VolumeKind};
 
+/// What some volumes take of an agent, which limits both their size and their number.
+#[derive(Clone, Copy, Default)]
+pub(super) struct VolumeSpace {
+    pub bytes: u64,
+    pub count: usize,
+}
+
+impl VolumeSpace {
+    pub(super) fn plus(self, other: Self) -> Self {
+        Self { bytes: self.bytes + other.bytes, count: self.count + other.count }
+    }
+}
+
 pub(super) fn volumes<'a>(state: &'a State, shape: &Shape) -> impl Iterator<Item = &'a Volume> {
     shape.mounts().iter().filter_map(|mount| state.volume(&mount.volume))
 }
@@ -27,7 +40,7 @@ pub(super) fn incompatible_memory<'a>(
     shape: &Shape,
 ) -> Option<&'a SavedMemory> {
     let memory = volumes(state, shape).find_map(|volume| volume.memory.as_ref())?;
-    (!agent.spec.effective_capabilities().features.contains(&memory.machine)).then_some(memory)
+    (!agent.spec.has_feature(&memory.machine)).then_some(memory)
 }
 
 /// Whether the agent would erase the files on the shape's machine volume, as older ones do unless they restore memory.
@@ -39,21 +52,23 @@ pub(super) fn erases_files(state: &State, agent: &Agent, shape: &Shape) -> bool 
         has_root && volume.memory.is_none() && volume.attached.is_none()
     };
     volumes(state, shape).filter(|volume| volume.name.kind == VolumeKind::Machine).any(has_only_files)
-        && !agent.spec.effective_capabilities().features.contains(Capabilities::KEEP_FILES)
+        && !agent.spec.has_feature(Capabilities::KEEP_FILES)
 }
 
-/// The bytes and the number of the shape's volumes that the agent does not have yet.
-pub(super) fn missing(state: &State, agent: &Agent, shape: &Shape) -> (u64, usize) {
+/// The space for those of the shape's volumes that the agent does not have yet.
+pub(super) fn missing(state: &State, agent: &Agent, shape: &Shape) -> VolumeSpace {
     volumes(state, shape)
         .filter(|volume| volume.pinned_to() != Some(&agent.spec.agent_id))
-        .fold((0, 0), |(bytes, count), volume| (bytes + volume.size_bytes, count + 1))
+        .map(|volume| VolumeSpace { bytes: volume.size_bytes, count: 1 })
+        .fold(VolumeSpace::default(), VolumeSpace::plus)
 }
 
-/// Whether the shape's volumes fit on the agent, beside so many `reserved` bytes and volumes.
-pub(super) fn have_space(state: &State, agent: &Agent, shape: &Shape, reserved: (u64, usize)) -> bool {
-    let (bytes, count) = missing(state, agent, shape);
+/// Whether the shape's volumes fit on the agent, beside those for which it has `reserved` space.
+pub(super) fn have_space(state: &State, agent: &Agent, shape: &Shape, reserved: VolumeSpace) -> bool {
+    let own = missing(state, agent, shape);
+    let needed = own.plus(reserved);
     let disk = state.disk_of(agent);
-    count == 0 || (bytes + reserved.0 <= disk.free && disk.volumes + count + reserved.1 <= MAX_PINNED_VOLUMES)
+    own.count == 0 || (needed.bytes <= disk.free && disk.volumes + needed.count <= MAX_PINNED_VOLUMES)
 }
 
 /// The agent to which a volume is pinned, or else the one that has the layer or most of the data.

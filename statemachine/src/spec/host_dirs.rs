@@ -87,7 +87,7 @@ pub struct HostDirNeeds {
 }
 
 impl HostDirNeeds {
-    pub(crate) fn of(mounts: &[HostMount]) -> Option<Box<Self>> {
+    pub(crate) fn from_mounts(mounts: &[HostMount]) -> Option<Box<Self>> {
         let namespace = mounts.first()?.namespace.clone();
         Some(Box::new(Self { namespace, names: mounts.iter().map(|mount| mount.name.clone()).collect() }))
     }

@@ -85,7 +85,7 @@ impl SandboxSpec {
             as u64
     }
 
-    /// Records its namespace in its host mounts, where placement looks for it. They may come from another's template.
+    /// Records its namespace in its host mounts, where placement reads it. They may come from another's template.
     pub(crate) fn bind_host_mounts(&mut self) {
         let namespace = Some(self.name.namespace.clone());
         if self.template.options().host_mounts().iter().any(|mount| mount.namespace != namespace) {

@@ -54,7 +54,7 @@ impl PortRange {
     }
 
     /// Iterates over all ports once, starting at offset `start` and wrapping around.
-    pub(crate) fn from(self, start: u64) -> impl Iterator<Item = u16> {
+    pub(crate) fn ports_from(self, start: u64) -> impl Iterator<Item = u16> {
         let start = (start % self.len() as u64) as usize;
         (self.first..=self.last).cycle().skip(start).take(self.len())
     }

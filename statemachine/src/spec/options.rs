@@ -1,4 +1,7 @@
 //! Optional behaviour of a sandbox.
+//!
+//! A flag is stored as an `Option<()>`, because a [tagged field](tags) takes no bytes while it is absent. Read flags through
+//! their methods.
 
 use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
@@ -144,7 +147,7 @@ pub enum BuilderNeeds {
     Arm64,
 }
 
-/// The part of [`SandboxOptions`] that placement looks at.
+/// The part of [`SandboxOptions`] that placement depends on.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct OptionNeeds {
     pub(crate) setuid: bool,
@@ -228,6 +231,41 @@ impl SandboxOptions {
         }
         merged.edit_egress(|egress| egress.extend(self.egress_options()));
         merged
+    }
+
+    /// Whether [`Self::nesting`] is set.
+    pub fn has_nesting(&self) -> bool {
+        self.nesting.is_some()
+    }
+
+    /// Whether [`Self::show_limits`] is set.
+    pub fn shows_limits(&self) -> bool {
+        self.show_limits.is_some()
+    }
+
+    /// Whether [`Self::save_memory`] is set.
+    pub fn saves_memory(&self) -> bool {
+        self.save_memory.is_some()
+    }
+
+    /// Whether [`Self::keep_files`] is set.
+    pub fn keeps_files(&self) -> bool {
+        self.keep_files.is_some()
+    }
+
+    /// Whether [`Self::always_pull`] is set.
+    pub fn always_pulls(&self) -> bool {
+        self.always_pull.is_some()
+    }
+
+    /// Whether [`Self::no_activity`] is unset.
+    pub fn records_activity(&self) -> bool {
+        self.no_activity.is_none()
+    }
+
+    /// Whether [`Self::no_memory_snapshot`] is unset.
+    pub fn allows_memory_snapshot(&self) -> bool {
+        self.no_memory_snapshot.is_none()
     }
 
     /// The images that it mounts.

@@ -189,6 +189,26 @@ impl SharedSpec {
         self.options.as_deref().unwrap_or(&NONE)
     }
 
+    /// Whether it runs a job.
+    pub fn is_job(&self) -> bool {
+        self.job.is_some()
+    }
+
+    /// Whether it runs a build.
+    pub fn is_build(&self) -> bool {
+        self.build.is_some()
+    }
+
+    /// Whether it runs a job or a build, and so ends by itself and is never restarted.
+    pub fn is_one_off(&self) -> bool {
+        self.is_job() || self.is_build()
+    }
+
+    /// Whether its layer was lost, and it has not run since.
+    pub(crate) fn has_lost_files(&self) -> bool {
+        self.lost_files.is_some()
+    }
+
     /// Whether it belongs to its template: it is a warm instance that nobody has claimed, or the golden instance.
     pub fn is_warm(&self) -> bool {
         self.origin
@@ -208,7 +228,7 @@ impl SharedSpec {
 
     /// Whether it has volumes as a virtual machine, whose guest writes their file systems.
     pub fn has_vm_volumes(&self) -> bool {
-        self.machine_mount().is_some() && self.options().save_memory.is_none()
+        self.machine_mount().is_some() && !self.options().saves_memory()
     }
 
     /// The cluster images that it runs or mounts.
@@ -243,9 +263,9 @@ impl SharedSpec {
     }
 
     /// Whether terminating it deletes files that somebody may want to return to.
-    pub(crate) fn keeps_files(&self) -> bool {
+    pub(crate) fn has_user_files(&self) -> bool {
         let is_owned = |mount: &Mount| matches!(mount.kind, VolumeKind::Home | VolumeKind::Disk);
-        self.job.or(self.build).is_none() && !self.is_warm() && self.mounts().iter().any(is_owned)
+        !self.is_one_off() && !self.is_warm() && self.mounts().iter().any(is_owned)
     }
 
     /// Makes its expiry stop it, unless it has an expiry policy already.
@@ -319,7 +339,7 @@ impl SharedSpec {
             build: self.build,
             kept_files: self.kept_files.as_ref().map(drop),
             layer: self.layer.clone(),
-            host_dirs: HostDirNeeds::of(self.options().host_mounts()),
+            host_dirs: HostDirNeeds::from_mounts(self.options().host_mounts()),
             agent_selector: self.agent_selector.clone(),
         }
     }

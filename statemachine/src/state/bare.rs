@@ -41,7 +41,7 @@ impl State {
         self.whole_with(|records| move || (records.record_sum(), records.index_names()))
     }
 
-    /// The same, but `begin` gets the records and starts computing their [sum](Self::record_sum) and
+    /// Like [`Self::whole`], but `begin` gets the records and starts computing their [sum](Self::record_sum) and
     /// [names](Self::index_names), possibly on other threads. The closure that it returns is called last for the
     /// results.
     ///
@@ -54,12 +54,12 @@ impl State {
         if !self.is_bare {
             return Ok(self);
         }
-        let aside = begin(self.clone());
+        let finish = begin(self.clone());
         let mut state = self.stripped();
-        state.index_rest()?;
-        let (sum, indexes) = aside();
+        state.index_all_but_names()?;
+        let (sum, indexes) = finish();
         let NameIndex { names, list_index } = indexes?;
-        Ok(Self { sum: KeptSum::of(sum), names, list_index, ..state })
+        Ok(Self { sum: KeptSum::new(sum), names, list_index, ..state })
     }
 
     /// Keeps only the records, and the bookkeeping for requests and streams.
@@ -85,7 +85,7 @@ impl State {
             uses: self.uses,
             meters: self.meters,
             stream_ends: self.stream_ends,
-            remembered_more: self.remembered_more,
+            stream_answer_count: self.stream_answer_count,
             ..Self::default()
         }
     }

@@ -71,14 +71,15 @@ impl State {
     }
 
     /// The sandboxes that [are moving](Self::is_moving).
-    pub(crate) fn moving(&self) -> impl Iterator<Item = &Sandbox> {
-        let held = self.drains().flat_map(|(agent, _)| self.leaving(agent)).map(|(sandbox, _)| sandbox);
+    pub(crate) fn moving_sandboxes(&self) -> impl Iterator<Item = &Sandbox> {
+        let held =
+            self.drains().flat_map(|(agent, _)| self.sandboxes_to_drain(agent)).map(|(sandbox, _)| sandbox);
         self.pending_with_pins().chain(held).filter(|sandbox| self.is_moving(sandbox))
     }
 
     /// The sandboxes that must leave a draining agent, and how. Omits those that are already leaving: TERMINATING,
     /// allocated elsewhere, waiting for an older generation to stop, or due for recovery from a lost agent.
-    pub(crate) fn leaving<'a>(
+    pub(crate) fn sandboxes_to_drain<'a>(
         &'a self,
         agent: &'a AgentId,
     ) -> impl Iterator<Item = (&'a Sandbox, Leave)> + 'a {
@@ -87,17 +88,17 @@ impl State {
             let status = &sandbox.status;
             let current = generation == status.generation && !self.is_held_back(sandbox);
             // A drain never terminates a sandbox with volumes.
-            let recreated = status.failure_policy == FailurePolicy::AutoRecreate
+            let is_movable = status.failure_policy == FailurePolicy::AutoRecreate
                 || sandbox.spec.template.volumes.is_some()
                 // A move would resume a paused one.
-                || (sandbox.spec.template.options().keep_files.is_some() && !status.is_paused());
+                || (sandbox.spec.template.options().keeps_files() && !status.is_paused());
             match status.phase {
-                Phase::Allocated | Phase::Running if current && recreated => {
+                Phase::Allocated | Phase::Running if current && is_movable => {
                     // The sandboxes of a lost agent are about to be marked LOST and recovered.
                     (status.held.len() == 1 && !is_lost).then_some((sandbox, Leave::Move))
                 }
                 Phase::Allocated | Phase::Running => current.then_some((sandbox, Leave::End)),
-                Phase::Lost if current && !recreated => Some((sandbox, Leave::End)),
+                Phase::Lost if current && !is_movable => Some((sandbox, Leave::End)),
                 _ => None,
             }
         })
@@ -105,7 +106,7 @@ impl State {
 
     /// The containers that a drain moves once their files are kept.
     pub fn commits_for_drains(&self) -> impl Iterator<Item = &Sandbox> {
-        let leaving = self.drains().flat_map(|(agent, _)| self.leaving(agent));
+        let leaving = self.drains().flat_map(|(agent, _)| self.sandboxes_to_drain(agent));
         leaving.filter_map(|(sandbox, leave)| {
             (leave == Leave::Move && self.awaits_commit(sandbox)).then_some(sandbox)
         })
@@ -114,17 +115,17 @@ impl State {
     /// The earliest time at which a drain may have work. It is the time of the last event if a sandbox that must move
     /// may find capacity.
     pub(crate) fn next_drain(&self) -> Option<Timestamp> {
-        let of = |(agent, drain): (&AgentId, &Drain)| {
+        let next_work = |(agent, drain): (&AgentId, &Drain)| {
             let may_move = |(sandbox, leave): (&Sandbox, Leave)| {
                 leave == Leave::Move
                     && (self.ready_count(&sandbox.spec.template.pool) > 0 || self.has_warm_instances())
             };
-            if self.leaving(agent).any(may_move) {
+            if self.sandboxes_to_drain(agent).any(may_move) {
                 return Some(self.last_time);
             }
-            drain.ends_all_at().filter(|_| self.leaving(agent).next().is_some())
+            drain.ends_all_at().filter(|_| self.sandboxes_to_drain(agent).next().is_some())
         };
-        self.drains().filter_map(of).min()
+        self.drains().filter_map(next_work).min()
     }
 
     /// Inserts or replaces an agent's drain.

@@ -9,7 +9,7 @@ use smallvec::SmallVec;
 
 use crate::spec::SandboxSpec;
 use crate::status::wait::Need;
-use crate::values::ids::{AgentId, Generation, Revision, SandboxId, Timestamp};
+use crate::values::ids::{AgentId, Generation, Label, Revision, SandboxId, Timestamp};
 
 use super::bare::{Impossible, NameIndex, packed};
 use super::layers::LayerMarks;
@@ -20,7 +20,7 @@ use super::{Agent, Held, Phase, Sandbox, State};
 
 /// A sandbox's index entries. The default has none.
 #[derive(Default)]
-struct Traces {
+struct IndexEntries {
     marks: Marks,
     held: SmallVec<[Held; 1]>,
     live_on: Option<AgentId>,
@@ -28,24 +28,24 @@ struct Traces {
     layer: LayerMarks,
 }
 
-impl Traces {
-    fn of(sandbox: &Sandbox, list_index: &ListIndex) -> Self {
+impl IndexEntries {
+    fn from_sandbox(sandbox: &Sandbox, list_index: &ListIndex) -> Self {
         Self {
             terms: list_index.terms(sandbox),
-            marks: Marks::of(sandbox),
-            layer: LayerMarks::of(sandbox),
+            marks: Marks::from_sandbox(sandbox),
+            layer: LayerMarks::from_sandbox(sandbox),
             held: sandbox.status.held.clone(),
             live_on: sandbox.live_on().cloned(),
         }
     }
 }
 
-/// The index entries that do not concern agents.
+/// The index entries that do not concern agents. The default, whose phase is None, stands for a sandbox that is absent.
 #[derive(Clone, Copy, Default)]
 struct Marks {
     phase: Option<Phase>,
-    /// Whether the sandbox holds its name.
-    named: bool,
+
+    holds_name: bool,
     expiry: Option<Timestamp>,
     queued: Option<Revision>,
     quota_wait: Option<(Revision, Need)>,
@@ -60,19 +60,19 @@ struct Marks {
 }
 
 impl Marks {
-    fn of(sandbox: &Sandbox) -> Self {
+    fn from_sandbox(sandbox: &Sandbox) -> Self {
         let status = &sandbox.status;
         let live = status.phase != Phase::Terminating;
         let waits = status.phase == Phase::Pending;
         Self {
             phase: Some(status.phase),
-            named: has_name(status.phase),
+            holds_name: has_name(status.phase),
             expiry: sandbox.next_expiry().filter(|_| live),
             queued: (waits && status.quota_need().is_none()).then_some(status.queued),
             quota_wait: status.quota_need().map(|need| (status.queued, need)),
             wait_end: status.wait_end(),
             recoverable: status.is_recoverable(),
-            counted: Counted::of(status),
+            counted: Counted::from_status(status),
             suspended: status.is_suspended(),
             saved: status.is_saved(),
             warm: warm_mark(sandbox),
@@ -90,18 +90,23 @@ impl State {
         self.sum.add(|| sandbox.digest());
         self.meter_allocations(&sandbox.spec, 0, sandbox.status.held.len());
         let id = sandbox.id.clone();
-        let traced = (!self.is_bare).then(|| sandbox.clone());
+        let to_index = (!self.is_bare).then(|| sandbox.clone());
         let old = self.sandboxes.insert(id.clone(), sandbox);
         assert!(old.is_none(), "sandbox {id} is created twice");
-        if let Some(sandbox) = traced {
-            self.retrace(&id, &sandbox.spec, &Traces::default(), &Traces::of(&sandbox, &self.list_index));
+        if let Some(sandbox) = to_index {
+            self.reindex(
+                &id,
+                &sandbox.spec,
+                &IndexEntries::default(),
+                &IndexEntries::from_sandbox(&sandbox, &self.list_index),
+            );
         }
     }
 
     /// Changes a sandbox's record in place, copying it only if it is shared. Returns false if there is none.
     pub(crate) fn change_sandbox(&mut self, id: &SandboxId, change: impl FnOnce(&mut Sandbox)) -> bool {
         let Some(record) = self.sandboxes.get_mut(id) else { return false };
-        let before = (!self.is_bare).then(|| Traces::of(record, &self.list_index));
+        let before = (!self.is_bare).then(|| IndexEntries::from_sandbox(record, &self.list_index));
         self.sum.remove(|| record.digest());
         let held = record.status.held.len();
         change(record);
@@ -109,7 +114,7 @@ impl State {
         let after = record.clone();
         self.meter_allocations(&after.spec, held, after.status.held.len());
         if let Some(before) = before {
-            self.retrace(id, &after.spec, &before, &Traces::of(&after, &self.list_index));
+            self.reindex(id, &after.spec, &before, &IndexEntries::from_sandbox(&after, &self.list_index));
         }
         true
     }
@@ -120,7 +125,12 @@ impl State {
         self.sum.remove(|| old.digest());
         self.meter_allocations(&old.spec, old.status.held.len(), 0);
         if !self.is_bare {
-            self.retrace(id, &old.spec, &Traces::of(&old, &self.list_index), &Traces::default());
+            self.reindex(
+                id,
+                &old.spec,
+                &IndexEntries::from_sandbox(&old, &self.list_index),
+                &IndexEntries::default(),
+            );
         }
         Some(old)
     }
@@ -129,7 +139,7 @@ impl State {
     ///
     /// # Errors
     /// If the sandbox records are inconsistent.
-    pub(super) fn index_rest(&mut self) -> Result<(), Impossible> {
+    pub(super) fn index_all_but_names(&mut self) -> Result<(), Impossible> {
         let mut agents: BTreeMap<_, _> = std::mem::take(&mut self.agents)
             .into_iter()
             .map(|(id, agent)| (id, AgentAllocations { agent, held: Vec::new() }))
@@ -138,25 +148,27 @@ impl State {
             let holder = sandbox.live_on().filter(|agent| sandbox.holder() == Some(agent));
             for held in &sandbox.status.held {
                 let is_live = holder.is_some() && held.generation == sandbox.status.generation;
-                agents.get_mut(&held.agent).and_then(|agent| agent.take(held, sandbox, is_live)).ok_or_else(
-                    || {
-                        Impossible(format!(
-                            "sandbox {id} holds an allocation that agent {} cannot have provided",
-                            held.agent
-                        ))
-                    },
-                )?;
+                let charged =
+                    agents.get_mut(&held.agent).and_then(|agent| agent.charge(held, sandbox, is_live));
+                if charged.is_none() {
+                    return Err(Impossible(format!(
+                        "sandbox {id} holds an allocation that agent {} cannot have provided",
+                        held.agent
+                    )));
+                }
                 if sandbox.spec.template.is_warm() {
                     self.warm.hold(&held.agent, (id.clone(), held.generation), true);
                 }
             }
-            if let (Some(agent), None) = (sandbox.live_on(), holder) {
+            if holder.is_none()
+                && let Some(agent) = sandbox.live_on()
+            {
                 return Err(Impossible(format!(
                     "sandbox {id} is assigned to agent {agent} but holds no allocation there"
                 )));
             }
-            self.mark(id, &sandbox.spec, Marks::default(), Marks::of(sandbox));
-            self.layers.update(id, &LayerMarks::default(), &LayerMarks::of(sandbox));
+            self.mark(id, &sandbox.spec, Marks::default(), Marks::from_sandbox(sandbox));
+            self.layers.update(id, &LayerMarks::default(), &LayerMarks::from_sandbox(sandbox));
         }
         for (id, AgentAllocations { agent, held }) in agents {
             if !held.is_empty() {
@@ -188,21 +200,21 @@ impl State {
             }
             index.insert(namespace.clone(), packed(names).collect());
         }
-        Ok(NameIndex { names: index, list_index: ListIndex::of(self) })
+        Ok(NameIndex { names: index, list_index: ListIndex::from_state(self) })
     }
 
     /// Updates the indexes from a sandbox's old entries to its new ones.
-    fn retrace(&mut self, id: &SandboxId, spec: &SandboxSpec, before: &Traces, after: &Traces) {
+    fn reindex(&mut self, id: &SandboxId, spec: &SandboxSpec, before: &IndexEntries, after: &IndexEntries) {
         self.mark(id, spec, before.marks, after.marks);
         self.layers.update(id, &before.layer, &after.layer);
         self.list_index.update(id, &before.terms, &after.terms);
-        if before.marks.named != after.marks.named {
+        if before.marks.holds_name != after.marks.holds_name {
             let namespace = &spec.name.namespace;
             let names = match self.names.get_mut(namespace) {
                 Some(names) => names,
                 None => self.names.entry(namespace.clone()).or_default(),
             };
-            if after.marks.named {
+            if after.marks.holds_name {
                 let holder = names.insert(spec.name.key(), id.clone());
                 assert!(holder.is_none() || before.marks.phase.is_some(), "name {} is taken", spec.name);
             } else {
@@ -243,7 +255,7 @@ impl State {
         self.count_live(before.live_on.as_ref(), after.live_on.as_ref());
     }
 
-    /// The same, for the entries that do not concern agents or names.
+    /// Updates the indexes that do not concern agents or names, from a sandbox's old marks to its new ones.
     fn mark(&mut self, id: &SandboxId, spec: &SandboxSpec, before: Marks, after: Marks) {
         if let Some(phase) = before.phase {
             self.phases[phase as usize] -= 1;
@@ -251,6 +263,7 @@ impl State {
         if let Some(phase) = after.phase {
             self.phases[phase as usize] += 1;
         }
+        // A spec never changes in place, so only an insert or a removal changes its part of the sum.
         let kept_before = self.kept_bytes;
         match (before.phase, after.phase) {
             (None, Some(_)) => self.kept_bytes += spec.text_bytes(),
@@ -272,18 +285,15 @@ impl State {
             let namespace = |marks: Marks| marks.phase.map(|_| spec.name.namespace.clone());
             move_in(&mut self.with_egress_options, namespace(before), namespace(after), id);
         }
-        if spec.template.job.is_some() {
+        if spec.template.is_job() {
             let placed = |marks: Marks| {
                 marks.phase.filter(|phase| *phase != Phase::Pending).map(|_| spec.name.namespace.clone())
             };
             move_in(&mut self.placed_jobs, placed(before), placed(after), id);
         }
-        if spec.template.job.or(spec.template.build).is_some() {
-            match (before.phase, after.phase) {
-                (_, Some(Phase::Lost)) => drop(self.lost_work.insert(id.clone())),
-                (Some(Phase::Lost), _) => drop(self.lost_work.remove(id)),
-                _ => {}
-            }
+        if spec.template.is_one_off() {
+            let is_lost = |marks: Marks| marks.phase == Some(Phase::Lost);
+            update_member(&mut self.lost_work, is_lost(before), is_lost(after), id);
         }
         if before.phase.is_some() != after.phase.is_some() {
             for image in spec.template.cluster_images() {
@@ -296,11 +306,7 @@ impl State {
         if before.queued != after.queued {
             self.requeue(id, spec, before.queued, after.queued);
         }
-        match (before.recoverable, after.recoverable) {
-            (false, true) => drop(self.recoverable.insert(id.clone())),
-            (true, false) => drop(self.recoverable.remove(id)),
-            _ => {}
-        }
+        update_member(&mut self.recoverable, before.recoverable, after.recoverable, id);
     }
 
     /// Removes an allocation from the per-agent index.
@@ -322,11 +328,11 @@ impl State {
             let Some(id) = id else { continue };
             // The agent may already have been removed, because it held no allocations.
             if let Some(agent) = self.agents.get_mut(id) {
-                let was = agent.is_unsettled();
+                let was_unsettled = agent.is_unsettled();
                 agent.live = agent.live.saturating_add_signed(change);
-                let is = agent.is_unsettled();
-                if was != is {
-                    self.index_unsettled(id, is);
+                let is_unsettled = agent.is_unsettled();
+                if was_unsettled != is_unsettled {
+                    self.index_unsettled(id, is_unsettled);
                 }
             }
         }
@@ -367,18 +373,14 @@ impl State {
         self.index_ready(&pool, id, before, after);
     }
 
-    fn index_ready(
-        &mut self,
-        pool: &crate::values::ids::Label,
-        agent: &AgentId,
-        before: Option<u32>,
-        after: Option<u32>,
-    ) {
+    fn index_ready(&mut self, pool: &Label, agent: &AgentId, before: Option<u32>, after: Option<u32>) {
         if before == after {
             return;
         }
         let Some(ready) = self.ready.get_mut(pool) else {
-            self.ready.extend(after.map(|load| (pool.clone(), OrdSet::unit((load, agent.clone())))));
+            if let Some(load) = after {
+                self.ready.insert(pool.clone(), OrdSet::unit((load, agent.clone())));
+            }
             return;
         };
         move_in(ready, before, after, agent);
@@ -436,14 +438,19 @@ struct AgentAllocations {
 
 impl AgentAllocations {
     /// Charges an allocation to the agent. Returns `None` if the agent cannot have provided it.
-    fn take(&mut self, held: &Held, sandbox: &Sandbox, is_live: bool) -> Option<()> {
+    fn charge(&mut self, held: &Held, sandbox: &Sandbox, is_live: bool) -> Option<()> {
         let agent = &mut self.agent;
         agent.live += u64::from(is_live);
         agent.allocated =
             agent.allocated.checked_plus(agent.allocation_of(sandbox.spec.template.resources))?;
         self.held.push((sandbox.id.clone(), held.generation));
-        let mut ports = held.connection.ports.iter().map(|published| published.host_port);
-        ports.all(|port| agent.ports.insert(port).is_none()).then_some(())
+        for published in &held.connection.ports {
+            let duplicate = agent.ports.insert(published.host_port);
+            if duplicate.is_some() {
+                return None;
+            }
+        }
+        Some(())
     }
 }
 
@@ -474,7 +481,16 @@ fn move_in<K: Ord + Clone, Id: Ord + Clone>(
     }
 }
 
-/// Its rank among the agents that can take new sandboxes. None if it cannot.
+/// Adds a sandbox to a set or removes it, if its membership has changed.
+fn update_member(set: &mut OrdSet<SandboxId>, before: bool, after: bool, id: &SandboxId) {
+    if after && !before {
+        set.insert(id.clone());
+    } else if before && !after {
+        set.remove(id);
+    }
+}
+
+/// An agent's rank among the agents that can take new sandboxes. None if it cannot.
 fn ready_load(agent: &Agent) -> Option<u32> {
     (agent.schedulable() && agent.free().slots > 0).then(|| agent.load())
 }

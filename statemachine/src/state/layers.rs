@@ -16,7 +16,7 @@ type ByAgent = OrdMap<AgentId, OrdSet<SandboxId>>;
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct LayerIndex {
     /// Those with a [`Sandbox::readable_layer`].
-    all: ByAgent,
+    readable: ByAgent,
     /// Those that wait for a copy.
     uncopied: ByAgent,
 }
@@ -24,21 +24,21 @@ pub(super) struct LayerIndex {
 /// A sandbox's entries in the [`LayerIndex`].
 #[derive(Clone, Default, PartialEq)]
 pub(super) struct LayerMarks {
-    all: Option<AgentId>,
+    readable: Option<AgentId>,
     uncopied: Option<AgentId>,
 }
 
 impl LayerMarks {
-    pub(super) fn of(sandbox: &Sandbox) -> Self {
-        let all = sandbox.readable_layer().map(|(agent, _)| agent.clone());
-        let uncopied = all.clone().filter(|_| sandbox.has_uncopied_layer());
-        Self { all, uncopied }
+    pub(super) fn from_sandbox(sandbox: &Sandbox) -> Self {
+        let readable = sandbox.readable_layer().map(|(agent, _)| agent.clone());
+        let uncopied = readable.clone().filter(|_| sandbox.has_uncopied_layer());
+        Self { readable, uncopied }
     }
 }
 
 impl LayerIndex {
     pub(super) fn update(&mut self, id: &SandboxId, before: &LayerMarks, after: &LayerMarks) {
-        move_between(&mut self.all, id, before.all.as_ref(), after.all.as_ref());
+        move_between(&mut self.readable, id, before.readable.as_ref(), after.readable.as_ref());
         move_between(&mut self.uncopied, id, before.uncopied.as_ref(), after.uncopied.as_ref());
     }
 }
@@ -78,9 +78,9 @@ impl Sandbox {
     fn has_root_on_agent(&self) -> bool {
         let spec = &self.spec.template;
         !spec.image.is_empty()
-            && spec.job.or(spec.build).is_none()
+            && !spec.is_one_off()
             && !spec.is_warm()
-            && RootFiles::of(spec) == RootFiles::Agent
+            && RootFiles::from_spec(spec) == RootFiles::Agent
     }
 
     /// The agent and the generation of its kept layer, or else of the layer that its exit has left.
@@ -90,7 +90,7 @@ impl Sandbox {
             (Phase::Terminating, _) => None,
             (_, Some(layer)) => Some((&layer.agent, layer.generation)),
             (Phase::Failed, None) if self.has_started() && self.has_root_on_agent() => Some((
-                status.agent.as_ref().filter(|_| self.spec.template.lost_files.is_none())?,
+                status.agent.as_ref().filter(|_| !self.spec.template.has_lost_files())?,
                 status.generation,
             )),
             _ => None,
@@ -113,12 +113,12 @@ impl Sandbox {
 impl State {
     /// The sandboxes that have a [readable layer](Sandbox::readable_layer) on an agent.
     pub fn layers_on<'a>(&'a self, agent: &AgentId) -> impl Iterator<Item = &'a Sandbox> + use<'a> {
-        self.layers.all.get(agent).into_iter().flatten().map(|id| self.indexed_sandbox(id))
+        self.layers.readable.get(agent).into_iter().flatten().map(|id| self.indexed_sandbox(id))
     }
 
     /// It changes whenever the kept layers among [`Self::layers_on`] do.
     pub fn layer_version(&self, agent: &AgentId) -> LayerVersion {
-        LayerVersion(self.layers.all.get(agent).cloned())
+        LayerVersion(self.layers.readable.get(agent).cloned())
     }
 
     /// The sandboxes that have an [uncopied layer](Sandbox::has_uncopied_layer) on an agent.
@@ -154,7 +154,7 @@ impl State {
         let spec = &sandbox.spec.template;
         // The fork of a nesting container has its own image as its kept files.
         let has_kept_files = spec.root_image() != spec.cluster_image.as_deref() || spec.layer.is_some();
-        spec.options().keep_files.is_some() || (has_kept_files && self.can_keep_layer(sandbox))
+        spec.options().keeps_files() || (has_kept_files && self.can_keep_layer(sandbox))
     }
 
     /// Whether the end of its current generation leaves a layer that is to be kept.

@@ -57,8 +57,8 @@ pub(crate) use sandbox::interner::Interner;
 pub use sandbox::{Held, Phase, Sandbox, SandboxRecord, Status, Suspension};
 pub(crate) use templates::Demand;
 pub use templates::NamedTemplate;
-pub(crate) use templates::warm::Readiness;
 pub use templates::warm::{MemorySnapshot, PoolStatus};
+pub(crate) use templates::warm::{PoolSize, Readiness};
 pub(crate) use usage::meters::MeterRecord;
 pub use usage::meters::{Consumption, USAGE_DAY, USAGE_HOUR, USAGE_HOURLY_DAYS};
 pub use volumes::copies::CopyVerdict;
@@ -70,14 +70,13 @@ pub(crate) use volumes::store_digest;
 pub use volumes::{DiskCapacity, VolumeKey};
 
 use crate::access::Usage;
-use crate::values::ids::StreamKey;
+use crate::values::ids::{
+    AgentId, Digest, Generation, Label, NameKey, Revision, SandboxId, SandboxName, StreamKey, Timestamp,
+};
 
 use crate::cluster::backups::Backups;
 use crate::cluster::timeline::Timeline;
 use crate::image_name::ClusterImage;
-use crate::values::ids::{
-    AgentId, Digest, Generation, Label, NameKey, Revision, SandboxId, SandboxName, Timestamp,
-};
 use crate::values::resources::Capacity;
 use catalog::Catalogs;
 use catalog::garbage::Uses;
@@ -117,10 +116,14 @@ pub struct State {
     uses: Uses,
     pub(crate) meters: Meters,
     // Indexes, kept by index.rs.
+    /// The sandboxes that are not TERMINATING, by namespace and name.
     names: OrdMap<Label, OrdMap<NameKey, SandboxId>>,
     list_index: ListIndex,
+    /// The TERMINATING sandboxes, by the name that they had.
     leaving: OrdSet<(SandboxName, SandboxId)>,
+    /// The unreleased allocations of each agent.
     held: OrdMap<AgentId, OrdSet<(SandboxId, Generation)>>,
+    /// See [`Sandbox::next_expiry`].
     expiries: OrdSet<(Timestamp, SandboxId)>,
     queues: OrdMap<QueueKey, Queue>,
     /// The queue of each waiting sandbox with volumes. It changes with the volumes.
@@ -131,13 +134,17 @@ pub struct State {
     waiting_for_quota: u64,
     /// The sandboxes of jobs that are not PENDING, by namespace.
     placed_jobs: OrdSet<(Label, SandboxId)>,
+    /// How often sandboxes run or mount each cluster image.
     sandbox_images: Counts<ClusterImage>,
+    /// See [`Status::wait_end`].
     wait_ends: OrdSet<(Timestamp, SandboxId)>,
     stream_ends: OrdSet<(Timestamp, StreamKey)>,
     /// The stored responses of all streams.
-    remembered_more: usize,
+    stream_answer_count: usize,
+    /// The schedulable agents of each pool that have a free slot, by their load.
     ready: OrdMap<Label, OrdSet<(u32, AgentId)>>,
     pools: OrdMap<Label, Pool>,
+    /// See [`Agent::is_unsettled`].
     unsettled: OrdSet<AgentId>,
     recoverable: OrdSet<SandboxId>,
     /// The LOST sandboxes of jobs and builds.
@@ -147,6 +154,7 @@ pub struct State {
     with_egress_options: OrdSet<(Label, SandboxId)>,
     /// What the sandboxes of each namespace use. The volume table counts storage.
     usage: OrdMap<Label, Usage>,
+    /// The number of sandboxes in each phase.
     phases: [u64; Phase::ALL.len()],
     suspended: u64,
     /// The STOPPED sandboxes whose memory is saved.
@@ -157,6 +165,14 @@ pub struct State {
     /// See [`Self::bare`].
     is_bare: bool,
     interner: Arc<Interner>,
+}
+
+/// The bytes of a table that all namespaces share.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct TableBytes {
+    pub total: u64,
+    /// The part of one namespace.
+    pub own: u64,
 }
 
 /// The agent counts of a pool.
@@ -363,8 +379,8 @@ impl State {
     /// The sandboxes that have expired at `now`, oldest first. Empty while a restore is unconfirmed: an expiry may have
     /// been extended since the backup, which only the agent knows.
     pub(crate) fn expired(&self, now: Timestamp) -> impl Iterator<Item = &Sandbox> {
-        let knows = self.unconfirmed_restore().is_none();
-        due(&self.expiries, now).take_while(move |_| knows).map(|id| self.indexed_sandbox(id))
+        let is_confirmed = self.unconfirmed_restore().is_none();
+        due(&self.expiries, now).take_while(move |_| is_confirmed).map(|id| self.indexed_sandbox(id))
     }
 
     /// Sandboxes that have waited too long for capacity, quota or confirmation at `now`.
@@ -373,7 +389,7 @@ impl State {
     }
 
     /// The first stream client whose record has expired at `now`.
-    pub(crate) fn first_stream_over(&self, now: Timestamp) -> Option<StreamKey> {
+    pub(crate) fn first_expired_stream(&self, now: Timestamp) -> Option<StreamKey> {
         due(&self.stream_ends, now).next().cloned()
     }
 

@@ -19,11 +19,11 @@ use crate::values::ids::{AgentId, Digest, Revision, StreamKey, Timestamp};
 use crate::version::CLUSTER_VERSION;
 
 /// Records per chunk: typically about a hundred kilobytes, and about 40 MiB with the largest commands and environments.
-const RECORDS_A_CHUNK: usize = 128;
+const RECORDS_PER_CHUNK: usize = 128;
 /// Jobs in one chunk. Each may have half a megabyte.
-const JOBS_A_CHUNK: usize = 32;
+const JOBS_PER_CHUNK: usize = 32;
 
-/// The maximum size of a chunk in bytes: [`RECORDS_A_CHUNK`] of the largest records.
+/// The maximum size of a chunk in bytes: [`RECORDS_PER_CHUNK`] of the largest records.
 pub const MAX_CHUNK_BYTES: usize = 64 * 1024 * 1024;
 
 #[derive(Serialize, Deserialize)]
@@ -51,7 +51,7 @@ enum Chunk {
 
 impl Chunk {
     /// The required order of chunks. Agents' allocations derive from the sandboxes, and responses belong to streams.
-    fn place(&self) -> u8 {
+    fn rank(&self) -> u8 {
         match self {
             Self::Head(_) => 0,
             Self::Agents(_) => 1,
@@ -82,12 +82,12 @@ impl Chunk {
             Self::Agents(agents) => agents.iter().for_each(|agent| sum.add(agent.digest())),
             Self::Sandboxes(sandboxes) => {
                 for sandbox in sandboxes {
-                    sum.add(sandbox.spec.is_sound().then(|| sandbox.digest())?);
+                    sum.add(sandbox.spec.is_consistent().then(|| sandbox.digest())?);
                 }
             }
             Self::Requests(requests) => {
                 for (key, record) in requests {
-                    sum.add(record.is_sound(key).then(|| record.digest(key))?);
+                    sum.add(record.is_consistent(key).then(|| record.digest(key))?);
                 }
             }
             Self::Streams(streams) => streams.iter().for_each(|(key, client)| sum.add(client.digest(key))),
@@ -124,7 +124,7 @@ struct Counts {
 }
 
 impl Counts {
-    fn of(state: &State) -> Self {
+    fn from_state(state: &State) -> Self {
         Self {
             sandboxes: state.sandboxes.len() as u64,
             agents: state.agents.len() as u64,
@@ -182,29 +182,30 @@ impl State {
             sum: self.record_sum(),
             cluster: self.cluster,
         };
-        let end = Chunk::End(Counts::of(self));
+        let end = Chunk::End(Counts::from_state(self));
+        // Loading computes the agents' allocated capacity from the sandboxes.
         let agents = self.agents.values().cloned().map(Agent::without_derived);
         let streams = self.streams.iter().map(|(key, stream)| (key.clone(), stream.client));
         let answers = self.streams.iter().flat_map(|(key, stream)| {
-            let one = |(sequence, answer): (&u64, &StreamAnswer)| (key.clone(), *sequence, answer.clone());
-            stream.answers.iter().map(one)
+            let record = |(sequence, answer): (&u64, &StreamAnswer)| (key.clone(), *sequence, answer.clone());
+            stream.answers.iter().map(record)
         });
         let drains = self.drains.iter().map(|(agent, drain)| (agent.clone(), *drain));
         std::iter::once(Chunk::Head(head))
-            .chain(batches(agents, RECORDS_A_CHUNK).map(Chunk::Agents))
-            .chain(batches(self.sandboxes.values().cloned(), RECORDS_A_CHUNK).map(Chunk::Sandboxes))
-            .chain(batches(self.requests.iter(), RECORDS_A_CHUNK).map(Chunk::Requests))
-            .chain(batches(streams, RECORDS_A_CHUNK).map(Chunk::Streams))
-            .chain(batches(answers, RECORDS_A_CHUNK).map(Chunk::StreamAnswers))
-            .chain(batches(drains, RECORDS_A_CHUNK).map(Chunk::Drains))
+            .chain(batches(agents, RECORDS_PER_CHUNK).map(Chunk::Agents))
+            .chain(batches(self.sandboxes.values().cloned(), RECORDS_PER_CHUNK).map(Chunk::Sandboxes))
+            .chain(batches(self.requests.iter(), RECORDS_PER_CHUNK).map(Chunk::Requests))
+            .chain(batches(streams, RECORDS_PER_CHUNK).map(Chunk::Streams))
+            .chain(batches(answers, RECORDS_PER_CHUNK).map(Chunk::StreamAnswers))
+            .chain(batches(drains, RECORDS_PER_CHUNK).map(Chunk::Drains))
             .chain(self.volume_store().map(|url| Chunk::VolumeStore(url.to_owned())))
-            .chain(batches(self.volumes().cloned(), RECORDS_A_CHUNK).map(Chunk::Volumes))
-            .chain(batches(self.volume_snapshots().cloned(), RECORDS_A_CHUNK).map(Chunk::VolumeSnapshots))
-            .chain(batches(self.access.records(), RECORDS_A_CHUNK).map(Chunk::Access))
-            .chain(batches(self.templates().cloned(), RECORDS_A_CHUNK).map(Chunk::Templates))
-            .chain(batches(self.jobs().cloned(), JOBS_A_CHUNK).map(Chunk::Jobs))
-            .chain(batches(self.catalog_records().cloned(), RECORDS_A_CHUNK).map(Chunk::Catalog))
-            .chain(batches(self.meters.records(), RECORDS_A_CHUNK).map(Chunk::Meters))
+            .chain(batches(self.volumes().cloned(), RECORDS_PER_CHUNK).map(Chunk::Volumes))
+            .chain(batches(self.volume_snapshots().cloned(), RECORDS_PER_CHUNK).map(Chunk::VolumeSnapshots))
+            .chain(batches(self.access.records(), RECORDS_PER_CHUNK).map(Chunk::Access))
+            .chain(batches(self.templates().cloned(), RECORDS_PER_CHUNK).map(Chunk::Templates))
+            .chain(batches(self.jobs().cloned(), JOBS_PER_CHUNK).map(Chunk::Jobs))
+            .chain(batches(self.catalog_records().cloned(), RECORDS_PER_CHUNK).map(Chunk::Catalog))
+            .chain(batches(self.meters.records(), RECORDS_PER_CHUNK).map(Chunk::Meters))
             .chain(self.backups.as_deref().cloned().map(Chunk::Backups))
             .chain(self.timeline.as_deref().cloned().map(Chunk::Timeline))
             .chain(std::iter::once(end))
@@ -226,7 +227,7 @@ impl State {
         Ok(Self::from_snapshot_pieces(pieces)?.whole()?)
     }
 
-    /// The same, for chunks that are already decoded, possibly on another thread. The state is [bare](Self::bare), but
+    /// Reads a state from chunks that are already decoded, possibly on another thread. The state is [bare](Self::bare), but
     /// has its digest.
     ///
     /// # Errors
@@ -238,24 +239,24 @@ impl State {
         let mut sum = RecordSum::default();
         let mut head = None;
         let mut ended = false;
-        let mut place = 0;
+        let mut last_rank = 0;
         let mut count = 0;
         for (index, piece) in pieces.enumerate() {
             let SnapshotPiece { chunk, sum: records } = piece?;
-            if ended || (index == 0) != matches!(chunk, Chunk::Head(_)) || chunk.place() < place {
+            if ended || (index == 0) != matches!(chunk, Chunk::Head(_)) || chunk.rank() < last_rank {
                 return Err(SnapshotError::OutOfPlace(index));
             }
-            place = chunk.place();
+            last_rank = chunk.rank();
             sum.add_all(records);
             match chunk {
                 Chunk::Head(found) => head = Some(found),
                 Chunk::End(counts) => {
-                    ended = counts == Counts::of(&state);
+                    ended = counts == Counts::from_state(&state);
                     if !ended {
                         return Err(SnapshotError::OutOfPlace(index));
                     }
                 }
-                records => state.take_in(records).ok_or(SnapshotError::OutOfPlace(index))?,
+                records => state.insert_chunk(records).ok_or(SnapshotError::OutOfPlace(index))?,
             }
             count = index + 1;
         }
@@ -271,81 +272,106 @@ impl State {
         state.revision = head.revision;
         state.last_time = head.last_time;
         state.history = head.history;
+        // The cluster record is set last, so that the inserts above are not metered as new usage.
         state.cluster = head.cluster;
-        state.sum = KeptSum::of(sum);
+        state.sum = KeptSum::new(sum);
         Ok(state)
     }
 
     /// Inserts the records of a chunk. None if a record is invalid or duplicated.
-    fn take_in(&mut self, chunk: Chunk) -> Option<()> {
+    fn insert_chunk(&mut self, chunk: Chunk) -> Option<()> {
+        let require = |holds: bool| holds.then_some(());
         match chunk {
             Chunk::Agents(agents) => {
                 for agent in agents {
-                    let first = !self.agents.contains_key(&agent.spec.agent_id);
-                    first.then(|| self.put_agent(agent.without_derived()))?;
+                    require(self.agent(&agent.spec.agent_id).is_none())?;
+                    self.put_agent(agent.without_derived());
                 }
             }
             Chunk::Sandboxes(sandboxes) => {
                 for sandbox in packed(sandboxes) {
-                    let before = self.sandboxes.insert(sandbox.id.clone(), sandbox);
-                    before.is_none().then_some(())?;
+                    let old = self.sandboxes.insert(sandbox.id.clone(), sandbox);
+                    require(old.is_none())?;
                 }
             }
             Chunk::Requests(requests) => {
                 for (key, record) in requests {
-                    self.put_request(&key, record).then_some(())?;
+                    let is_new = self.put_request(&key, record);
+                    require(is_new)?;
                 }
             }
             Chunk::Streams(streams) => {
                 for (key, client) in streams {
-                    let first = self.stream_client(&key).is_none();
-                    first.then(|| self.put_stream_client(key, client))?;
+                    require(self.stream_client(&key).is_none())?;
+                    self.put_stream_client(key, client);
                 }
             }
             Chunk::StreamAnswers(answers) => {
                 for (key, sequence, answer) in answers {
-                    let first = self.stream_answer(&key, sequence).is_none();
-                    first.then(|| self.put_stream_answer(&key, sequence, answer)).flatten()?;
+                    require(self.stream_answer(&key, sequence).is_none())?;
+                    self.put_stream_answer(&key, sequence, answer)?;
                 }
             }
             Chunk::Drains(drains) => {
                 for (agent, drain) in drains {
-                    let first = self.agent(&agent).is_some() && self.drain(&agent).is_none();
-                    first.then(|| self.put_drain(&agent, drain))?;
+                    require(self.agent(&agent).is_some() && self.drain(&agent).is_none())?;
+                    self.put_drain(&agent, drain);
                 }
             }
-            Chunk::VolumeStore(url) => self.volume_store().is_none().then(|| self.put_volume_store(url))?,
+            Chunk::VolumeStore(url) => {
+                require(self.volume_store().is_none())?;
+                self.put_volume_store(url);
+            }
             Chunk::Volumes(volumes) => {
                 for volume in volumes {
-                    self.volume(&volume.id).is_none().then(|| self.put_volume(volume))?;
+                    require(self.volume(&volume.id).is_none())?;
+                    self.put_volume(volume);
                 }
             }
             Chunk::VolumeSnapshots(snapshots) => {
                 for snapshot in snapshots {
-                    self.volume_snapshot(&snapshot.id)
-                        .is_none()
-                        .then(|| self.put_volume_snapshot(snapshot))?;
+                    require(self.volume_snapshot(&snapshot.id).is_none())?;
+                    self.put_volume_snapshot(snapshot);
                 }
             }
-            Chunk::Access(records) => records.iter().all(|record| self.put_access(record)).then_some(())?,
+            Chunk::Access(records) => {
+                for record in &records {
+                    let is_new = self.put_access(record);
+                    require(is_new)?;
+                }
+            }
             Chunk::Templates(templates) => {
                 for template in templates {
-                    self.template(&template.name).is_none().then(|| self.put_template(template))?;
+                    require(self.template(&template.name).is_none())?;
+                    self.put_template(template);
                 }
             }
             Chunk::Jobs(jobs) => {
                 for job in jobs {
-                    self.job(&job.id).is_none().then(|| self.put_job(job))?;
+                    require(self.job(&job.id).is_none())?;
+                    self.put_job(job);
                 }
             }
             Chunk::Catalog(records) => {
-                records.into_iter().all(|record| self.put_catalog_record(record).is_none()).then_some(())?;
+                for record in records {
+                    let old = self.put_catalog_record(record);
+                    require(old.is_none())?;
+                }
             }
             Chunk::Meters(records) => {
-                records.into_iter().all(|record| self.put_meter(record)).then_some(())?
+                for record in records {
+                    let is_new = self.put_meter(record);
+                    require(is_new)?;
+                }
             }
-            Chunk::Backups(backups) => self.backups.is_none().then(|| self.put_backups(backups))?,
-            Chunk::Timeline(timeline) => self.timeline.is_none().then(|| self.put_timeline(timeline))?,
+            Chunk::Backups(backups) => {
+                require(self.backups.is_none())?;
+                self.put_backups(backups);
+            }
+            Chunk::Timeline(timeline) => {
+                require(self.timeline.is_none())?;
+                self.put_timeline(timeline);
+            }
             Chunk::Head(_) | Chunk::End(_) => return None,
         }
         Some(())

@@ -36,6 +36,6 @@ pub(crate) enum Undo {
     Remove,
     /// It is stopped again, and keeps its saved memory.
     Stop,
-    /// The same, for a sandbox that was idle. Its next use wakes it.
+    /// It was idle, and is stopped again with its saved memory. Its next use wakes it.
     Idle,
 }

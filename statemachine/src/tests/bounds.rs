@@ -49,7 +49,7 @@ fn housekeeping_finishes_a_large_agent_loss() {
     within_bounds(&entry);
     assert_eq!(world.state.count_in(Phase::Lost), MAX_HOUSEKEEPING_EVENTS as u64);
     assert_eq!(world.state.next_deadline(), Some(world.state.last_time()), "something is left over");
-    assert_eq!(world.keep_house(), SLOTS.div_ceil(MAX_HOUSEKEEPING_EVENTS) - 1);
+    assert_eq!(world.run_housekeeping(), SLOTS.div_ceil(MAX_HOUSEKEEPING_EVENTS) - 1);
     assert_eq!(world.state.count_in(Phase::Lost), MAX_SLOTS);
     assert_eq!(world.state.next_deadline(), None);
 }
@@ -59,7 +59,7 @@ fn a_large_agent_loss_stops_when_the_agent_returns() {
     let (mut world, spec) = full_agent(Mode::Fast, None);
     world.run(&lose(&spec)).0.unwrap();
     world.must(Command::RegisterAgent(Box::new(spec)));
-    assert_eq!(world.keep_house(), 0);
+    assert_eq!(world.run_housekeeping(), 0);
     assert_eq!(world.state.count_in(Phase::Lost), MAX_HOUSEKEEPING_EVENTS as u64);
 }
 
@@ -67,7 +67,7 @@ fn a_large_agent_loss_stops_when_the_agent_returns() {
 fn a_large_agent_removal_continues_when_repeated() {
     let (mut world, spec) = full_agent(Mode::Strong, None);
     world.run(&lose(&spec)).0.unwrap();
-    world.keep_house();
+    world.run_housekeeping();
     let remove = long_caller(Command::RemoveAgent { agent: spec.agent_id.clone(), fenced: true });
     let mut steps = Vec::new();
     let last = loop {
@@ -96,7 +96,7 @@ fn a_removal_with_typical_names_takes_one_entry() {
         world.must(Command::CreateSandbox(Box::new(create(&format!("team-a/sandbox-{number}")))));
     }
     world.run(&lose(&spec)).0.unwrap();
-    world.keep_house();
+    world.run_housekeeping();
     let command = Command::RemoveAgent { agent: spec.agent_id.clone(), fenced: true };
     let id = CallerId { id: RequestId::Uuid(uuid::Uuid::from_u128(7)), retention: SECOND };
     let request = Request { actor: Actor::Client("ops@example.com".into()), id: Some(id), command };
@@ -109,7 +109,7 @@ fn mass_expiry_runs_in_bounded_steps() {
     world.now = world.now.plus(2 * SECOND);
     let housekeeping = Request { actor: Actor::Leader, id: None, command: Command::Housekeeping };
     within_bounds(&world.run(&housekeeping).1);
-    assert_eq!(world.keep_house(), SLOTS.div_ceil(MAX_HOUSEKEEPING_EVENTS) - 1);
+    assert_eq!(world.run_housekeeping(), SLOTS.div_ceil(MAX_HOUSEKEEPING_EVENTS) - 1);
     assert_eq!(world.state.count_in(Phase::Terminating), MAX_SLOTS);
 }
 
@@ -134,14 +134,14 @@ fn a_long_queue_is_placed_or_timed_out_in_bounded_steps() {
     within_bounds(&entry);
     assert_eq!(world.state.count_in(Phase::Allocated), MAX_HOUSEKEEPING_EVENTS as u64);
     assert_eq!(world.state.next_deadline(), Some(world.state.last_time()), "something is left over");
-    assert_eq!(world.keep_house(), 2);
+    assert_eq!(world.run_housekeeping(), 2);
     assert_eq!(world.state.count_in(Phase::Allocated), waiting as u64);
 
     // No agent registers.
     other.now = other.now.plus(2 * SECOND);
     let housekeeping = Request { actor: Actor::Leader, id: None, command: Command::Housekeeping };
     within_bounds(&other.run(&housekeeping).1);
-    assert_eq!(other.keep_house(), 2);
+    assert_eq!(other.run_housekeeping(), 2);
     assert_eq!(other.state.sandbox_count(), 0);
 }
 

@@ -145,7 +145,7 @@ fn a_snapshot_load_distrusts_data_that_no_digest_covers() {
     // A spec that does not match its hash.
     let mut lying = state.clone();
     let mut sandbox = lying.sandboxes().next().unwrap().clone();
-    sandbox.record_mut().spec.equal_mut().template_mut().image = "another".into();
+    sandbox.record_mut().spec.value_mut_keeping_digest().template_mut().image = "another".into();
     lying.sandboxes.insert(sandbox.id.clone(), sandbox);
     let refused = read_state(lying.snapshot_chunks().collect());
     assert!(matches!(refused, Err(SnapshotError::OutOfPlace(_))), "{refused:?}");
@@ -157,7 +157,8 @@ fn a_snapshot_load_distrusts_data_that_no_digest_covers() {
         },
         |sandbox: &mut Sandbox| sandbox.record_mut().id = "another".parse().unwrap(),
         |sandbox: &mut Sandbox| {
-            sandbox.record_mut().spec.equal_mut().template_mut().resources.memory_bytes = u64::MAX;
+            sandbox.record_mut().spec.value_mut_keeping_digest().template_mut().resources.memory_bytes =
+                u64::MAX;
             sandbox.record_mut().spec = Hashed::new(SandboxSpec::clone(&sandbox.spec));
         },
     ] {

@@ -28,10 +28,10 @@ fn report(world: &mut World, id: &SandboxId, state: ReportedState) {
 fn after_the_timeout(world: &mut World, id: &SandboxId, change: impl FnOnce(&mut World)) -> Status {
     world.must(Command::CordonAgent { agent: agent_id("a1"), reason: String::new() });
     change(world);
-    world.keep_house();
+    world.run_housekeeping();
     assert_eq!(world.state.sandbox(id).unwrap().status.phase, Phase::Pending);
     world.now = world.now.plus(6 * SECOND);
-    world.keep_house();
+    world.run_housekeeping();
     world.state.sandbox(id).unwrap().status.clone()
 }
 

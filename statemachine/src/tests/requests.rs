@@ -60,7 +60,7 @@ fn finished_requests_survive_a_snapshot_until_their_retention_ends() {
     world.state =
         State::from_snapshot_chunks(world.state.snapshot_chunks().map(Ok::<_, Infallible>)).unwrap();
     world.now = world.now.plus(RETENTION - 1);
-    world.keep_house();
+    world.run_housekeeping();
     for (request, sandbox, revision) in made {
         let (id, name, created) = (sandbox.id.clone(), sandbox.spec.name.clone(), sandbox.created);
         let key = RequestKey { namespace: Some(name.namespace.clone()), id: sandbox.spec.request_id.clone() };
@@ -70,7 +70,7 @@ fn finished_requests_survive_a_snapshot_until_their_retention_ends() {
         assert_eq!(world.state.result_of(&key), Some(&world.state.remembered_result(&key).unwrap()));
     }
     world.now = world.now.plus(SECOND);
-    world.keep_house();
+    world.run_housekeeping();
     assert_eq!((world.state.request_count(), world.state.request_bytes()), (0, 0));
 }
 

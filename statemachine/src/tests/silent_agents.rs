@@ -67,13 +67,13 @@ fn work_that_can_wait_prefers_a_queue_to_a_silent_agent() {
     let mut world = world();
     add(&mut world, "first", None);
     add(&mut world, "queued", Some(60 * SECOND));
-    world.keep_house();
+    world.run_housekeeping();
     assert_eq!(place(&world, "queued"), None);
 
     let mut reconnected = world.clone();
     reconnected.around.disconnected.clear();
     assert!(reconnected.state.next_deadline().is_some_and(|time| time <= reconnected.state.last_time()));
-    reconnected.keep_house();
+    reconnected.run_housekeeping();
     assert_eq!(place(&reconnected, "queued"), Some(("silent", 1)));
 
     free_live_agent(&mut world);

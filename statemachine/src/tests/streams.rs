@@ -144,7 +144,7 @@ fn a_full_response_window_is_pruned_incrementally_and_survives_a_snapshot() {
     assert_eq!(known(&draft), STREAM_WINDOW as usize);
     // Everything is acknowledged at once, but each create prunes only a few responses.
     ask(&mut draft, over, over).unwrap();
-    assert_eq!(known(&draft), STREAM_WINDOW as usize + 1 - FORGOTTEN_A_CREATE);
+    assert_eq!(known(&draft), STREAM_WINDOW as usize + 1 - FORGOTTEN_PER_CREATE);
     let gone = Rejection::Acknowledged { sequence: 7, acknowledged_below: over };
     assert_eq!(ask(&mut draft, 7, 1), Err(gone), "whatever an older message says");
     let late = Rejection::Acknowledged { sequence: over - 1, acknowledged_below: over };

@@ -116,7 +116,7 @@ impl World {
     }
 
     /// Runs housekeeping until it has no work. Returns the number of passes that had work.
-    pub fn keep_house(&mut self) -> usize {
+    pub fn run_housekeeping(&mut self) -> usize {
         for round in 0..10_000 {
             let before = self.state.revision();
             self.must(Command::Housekeeping);

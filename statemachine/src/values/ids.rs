@@ -56,7 +56,7 @@ pub struct InvalidName(String);
 pub struct Label(SmolStr);
 
 impl Label {
-    /// As text.
+    /// The name as text.
     pub fn as_str(&self) -> &str {
         &self.0
     }
@@ -73,9 +73,9 @@ fn is_alphanumeric(byte: u8) -> bool {
 
 fn check_name(text: &str, dots: bool) -> Result<(), InvalidName> {
     let bytes = text.as_bytes();
-    let (Some(first), Some(last)) = (bytes.first(), bytes.last()) else {
+    if bytes.is_empty() {
         return Err(InvalidName("must not be empty".into()));
-    };
+    }
     if bytes.len() > MAX_LABEL_BYTES {
         return Err(InvalidName(format!(
             "must have at most {MAX_LABEL_BYTES} characters, has {}",
@@ -83,7 +83,8 @@ fn check_name(text: &str, dots: bool) -> Result<(), InvalidName> {
         )));
     }
     let inner = |b: u8| is_alphanumeric(b) || b == b'-' || (dots && b == b'.');
-    if is_alphanumeric(*first) && is_alphanumeric(*last) && bytes.iter().all(|b| inner(*b)) {
+    if is_alphanumeric(bytes[0]) && is_alphanumeric(bytes[bytes.len() - 1]) && bytes.iter().all(|b| inner(*b))
+    {
         return Ok(());
     }
     let dots = if dots { ", '.'" } else { "" };
@@ -120,7 +121,7 @@ impl fmt::Display for Label {
 pub struct AgentId(SmolStr);
 
 impl AgentId {
-    /// As text.
+    /// The name as text.
     pub fn as_str(&self) -> &str {
         &self.0
     }
@@ -175,7 +176,7 @@ impl SandboxName {
         // Neither part can contain the zero byte that separates them.
         text[..namespace.len()].copy_from_slice(namespace);
         let begin = namespace.len() + 1;
-        let end = namespace.len() + 1 + name.len();
+        let end = begin + name.len();
         text[begin..end].copy_from_slice(name);
         let hash = blake3::hash(&text[..end]);
         let bits = u128::from_le_bytes(*hash.as_bytes().first_chunk().expect("a hash has 32 bytes"));
@@ -337,7 +338,7 @@ pub struct Digest(pub [u8; 32]);
 
 impl fmt::Display for Digest {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.iter().try_for_each(|byte| write!(f, "{byte:02x}"))
+        f.write_str(&hex::encode(self.0))
     }
 }
 

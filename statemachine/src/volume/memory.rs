@@ -27,7 +27,7 @@ pub struct SavedMemory {
 
 impl SavedMemory {
     /// The prefix of the feature by which an agent names the saved memory that it can restore.
-    pub const MACHINE_PREFIX: &str = "machine=";
+    pub const MACHINE_PREFIX: &str = sandkeeper_vocabulary::capabilities::MACHINE_PREFIX;
 
     /// The kind of machine, for display.
     pub fn machine_name(&self) -> &str {

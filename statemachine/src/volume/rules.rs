@@ -34,23 +34,35 @@ pub const MAX_BROKEN_PINS: usize = 64;
 
 const MAX_PATH_BYTES: usize = 1024;
 
-/// Returns the size rounded up to whole MiB, or what is wrong with it.
-pub(crate) fn check_size(bytes: u64) -> Result<u64, String> {
-    if (MIN_VOLUME_BYTES..=MAX_VOLUME_BYTES).contains(&bytes) {
-        return Ok(bytes.next_multiple_of(MIB));
-    }
-    let least = format_size(MIN_VOLUME_BYTES);
-    let most = format_size(MAX_VOLUME_BYTES);
-    Err(format!("must be between {least} and {most}, is {}", format_size(bytes)))
+/// A size that no volume may have. The message follows the name of a field.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[error("must be between {} and {}, is {}", format_size(MIN_VOLUME_BYTES), format_size(MAX_VOLUME_BYTES), format_size(*.0))]
+pub(crate) struct SizeError(u64);
+
+/// A path at which nothing may be mounted. The message follows the name of a field.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum PathError {
+    #[error("must have at most {MAX_PATH_BYTES} bytes, has {0}")]
+    TooLong(usize),
+    #[error("{rule}, is {path:?}")]
+    Invalid { rule: &'static str, path: String },
 }
 
-/// Returns a mount path without repeated or trailing slashes, or what is wrong with it.
-pub(crate) fn check_path(path: &str) -> Result<String, String> {
+/// Returns the size rounded up to whole MiB.
+pub(crate) fn check_size(bytes: u64) -> Result<u64, SizeError> {
+    if !(MIN_VOLUME_BYTES..=MAX_VOLUME_BYTES).contains(&bytes) {
+        return Err(SizeError(bytes));
+    }
+    Ok(bytes.next_multiple_of(MIB))
+}
+
+/// Returns a mount path without repeated or trailing slashes.
+pub(crate) fn check_path(path: &str) -> Result<String, PathError> {
     if path.len() > MAX_PATH_BYTES {
-        return Err(format!("must have at most {MAX_PATH_BYTES} bytes, has {}", path.len()));
+        return Err(PathError::TooLong(path.len()));
     }
     let parts: Vec<&str> = path.split('/').filter(|part| !part.is_empty()).collect();
-    let problem = match parts[..] {
+    let rule = match parts[..] {
         _ if !path.starts_with('/') => "must be an absolute path",
         _ if path.contains(char::is_control) => "must not contain control characters",
         _ if parts.iter().any(|part| matches!(*part, "." | "..")) => "must not contain \".\" or \"..\"",
@@ -59,7 +71,7 @@ pub(crate) fn check_path(path: &str) -> Result<String, String> {
         ["proc" | "sys" | "dev", ..] => "must not be in /proc, /sys or /dev",
         _ => return Ok(format!("/{}", parts.join("/"))),
     };
-    Err(format!("{problem}, is {path:?}"))
+    Err(PathError::Invalid { rule, path: path.to_owned() })
 }
 
 /// A size in the largest unit that divides it.

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use super::policies::{Decided, EgressDecision};
 use crate::access::{AccessEvent, EgressAuthority, EgressCommand, EgressEvent, NewSecret, Secret};
 use crate::context::DecisionContext;
 use crate::decide::Outcome;
@@ -22,7 +23,7 @@ impl Draft {
             EgressCommand::DeleteSecret { namespace, name } => {
                 self.secret_named(namespace, name)?;
                 let event = EgressEvent::SecretDeleted { namespace: namespace.clone(), name: name.clone() };
-                Some((event, format!("secret {name}")))
+                Some(EgressDecision { event, reason: format!("secret {name}") })
             }
             EgressCommand::SetPolicy { namespace, rules: Some(rules) } => {
                 self.set_policy(namespace, rules)?
@@ -33,7 +34,7 @@ impl Draft {
             EgressCommand::RotateAuthority(authority) => self.rotate_authority(authority)?,
             EgressCommand::SetAuthority(authority) => self.set_authority(authority),
         };
-        if let Some((event, reason)) = decided {
+        if let Some(EgressDecision { event, reason }) = decided {
             self.push_access(cause, AccessEvent::Egress(event), reason);
         }
         Ok(Outcome::Done)
@@ -43,7 +44,7 @@ impl Draft {
         &self,
         new: &NewSecret,
         context: &mut dyn DecisionContext,
-    ) -> Result<(EgressEvent, String), Rejection> {
+    ) -> Result<EgressDecision, Rejection> {
         let NewSecret { namespace, name, sealed, labels, replaces_labels, must_be_new, expected_id } =
             new.clone();
         check_secret_labels(&labels).map_err(Rejection::Invalid)?;
@@ -59,16 +60,16 @@ impl Draft {
                 Secret { version: old.version + 1, updated: now, labels, sealed, ..old.clone() }
             }
             None => {
-                self.check_room_for_secret(&namespace)?;
+                self.check_secret_limits(&namespace)?;
                 let id = context.new_uuid();
                 Secret { namespace, name, id, version: 1, created: now, updated: now, labels, sealed }
             }
         };
         let reason = format!("secret {}: version {}", secret.name, secret.version);
-        Ok((EgressEvent::SecretSet(Arc::new(secret)), reason))
+        Ok(EgressDecision { event: EgressEvent::SecretSet(Arc::new(secret)), reason })
     }
 
-    fn check_room_for_secret(&self, namespace: &Label) -> Result<(), Rejection> {
+    fn check_secret_limits(&self, namespace: &Label) -> Result<(), Rejection> {
         let own = self.state().secrets_in(namespace).count();
         let total = self.state().secret_count();
         if own >= MAX_SECRETS_OF_NAMESPACE {
@@ -83,7 +84,7 @@ impl Draft {
         self.check_share("secrets", total as u64 + 1, MAX_SECRETS as u64, |_| own as u64)
     }
 
-    fn rotate_authority(&self, new: &EgressAuthority) -> Result<Option<(EgressEvent, String)>, Rejection> {
+    fn rotate_authority(&self, new: &EgressAuthority) -> Decided {
         if self.state().egress_authority().is_none_or(|old| old.certificate == new.certificate) {
             return Ok(self.set_authority(new));
         }
@@ -93,10 +94,13 @@ impl Draft {
                  that `sandkeeper egress authority list` shows"
             )));
         }
-        Ok(Some((EgressEvent::AuthorityRotated(Arc::new(new.clone())), "replaced by a new one".to_owned())))
+        Ok(Some(EgressDecision {
+            event: EgressEvent::AuthorityRotated(Arc::new(new.clone())),
+            reason: "replaced by a new one".to_owned(),
+        }))
     }
 
-    fn set_authority(&self, new: &EgressAuthority) -> Option<(EgressEvent, String)> {
+    fn set_authority(&self, new: &EgressAuthority) -> Option<EgressDecision> {
         let reason = match self.state().egress_authority() {
             None => "created, and encrypted with the secrets key",
             Some(old) if old.certificate == new.certificate && old != new => {
@@ -104,6 +108,9 @@ impl Draft {
             }
             Some(_) => return None,
         };
-        Some((EgressEvent::AuthoritySet(Arc::new(new.clone())), reason.to_owned()))
+        Some(EgressDecision {
+            event: EgressEvent::AuthoritySet(Arc::new(new.clone())),
+            reason: reason.to_owned(),
+        })
     }
 }

@@ -29,7 +29,7 @@ impl Draft {
             Some(("host networking", "host-network", "choose another network"))
         } else if isolation.is_some() && self.is_host_program(template) {
             Some(("a sandbox without an image runs directly on its host, which", "process", "name an image"))
-        } else if template.options().nesting.is_some() && !principal.grants.allows_nesting() {
+        } else if template.options().has_nesting() && !principal.grants.allows_nesting() {
             Some(("a sandbox with nesting", "nesting", "use neither `--nesting` nor a template that has it"))
         } else {
             None

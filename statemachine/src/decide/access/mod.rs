@@ -90,6 +90,7 @@ impl Draft {
         if identity.is_empty() || identity.len() > MAX_IDENTITY_BYTES {
             return Err(Rejection::invalid("identity", format!("must have 1 to {MAX_IDENTITY_BYTES} bytes")));
         }
+        // Any revocation of the identity covers the earliest time.
         let is_known = self.state().is_revoked(identity, Timestamp(i64::MIN));
         if !is_known && self.state().revocations().len() >= MAX_REVOCATIONS {
             return Err(Rejection::FailedPrecondition(format!(
@@ -115,6 +116,7 @@ impl Draft {
         if let Some(unknown) = keep.iter().find(|name| self.state().token(name).is_none()) {
             return Err(Rejection::TokenNotFound(unknown.clone()));
         }
+        // The caller must not lock itself out.
         if let Some(caller) = &self.principal
             && matches!(caller.credential, Credential::Token(_))
             && !keep.iter().any(|name| name.as_str() == caller.name)

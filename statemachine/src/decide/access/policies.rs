@@ -13,8 +13,14 @@ use crate::limits::{MAX_EGRESS_POLICIES, check_egress_policy};
 use crate::rejection::Rejection;
 use crate::values::ids::Label;
 
-/// An event with its reason. None: nothing changes.
-type Decided = Result<Option<(EgressEvent, String)>, Rejection>;
+/// An event about egress, with the reason for its header.
+pub(super) struct EgressDecision {
+    pub event: EgressEvent,
+    pub reason: String,
+}
+
+/// None: nothing changes.
+pub(super) type Decided = Result<Option<EgressDecision>, Rejection>;
 
 impl Draft {
     pub(super) fn set_policy(&self, namespace: &Label, rules: &EgressRules) -> Decided {
@@ -37,17 +43,26 @@ impl Draft {
         let reason = format!("namespace {namespace}: {}", describe(rules));
         let namespace = namespace.clone();
         let rules = Arc::new(rules.clone());
-        Ok(Some((EgressEvent::PolicySet { namespace, rules, governs_existing }, reason)))
+        Ok(Some(EgressDecision {
+            event: EgressEvent::PolicySet { namespace, rules, governs_existing },
+            reason,
+        }))
     }
 
     pub(super) fn delete_policy(&self, namespace: &Label) -> Decided {
         if self.state().is_exempt(namespace) {
             self.check_governable(namespace)?;
             let reason = format!("namespace {namespace}: the default policy");
-            return Ok(Some((EgressEvent::ExemptionEnded(namespace.clone()), reason)));
+            return Ok(Some(EgressDecision {
+                event: EgressEvent::ExemptionEnded(namespace.clone()),
+                reason,
+            }));
         }
         let own = self.state().own_egress_policy(namespace);
-        Ok(own.map(|_| (EgressEvent::PolicyDeleted(namespace.clone()), format!("namespace {namespace}"))))
+        Ok(own.map(|_| EgressDecision {
+            event: EgressEvent::PolicyDeleted(namespace.clone()),
+            reason: format!("namespace {namespace}"),
+        }))
     }
 
     pub(super) fn set_default_policy(&self, rules: Option<&EgressRules>) -> Decided {
@@ -57,7 +72,10 @@ impl Draft {
             return Ok(None);
         }
         let Some(rules) = rules else {
-            return Ok(Some((EgressEvent::DefaultPolicyDeleted, SUBJECT.to_owned())));
+            return Ok(Some(EgressDecision {
+                event: EgressEvent::DefaultPolicyDeleted,
+                reason: SUBJECT.to_owned(),
+            }));
         };
         check_egress_policy(rules).map_err(Rejection::Invalid)?;
         let mut exempt = Vec::new();
@@ -68,7 +86,7 @@ impl Draft {
         }
         check_exemptions(exempt.len())?;
         let event = EgressEvent::DefaultPolicySet { rules: Arc::new(rules.clone()), exempt };
-        Ok(Some((event, format!("{SUBJECT}: {}", describe(rules)))))
+        Ok(Some(EgressDecision { event, reason: format!("{SUBJECT}: {}", describe(rules)) }))
     }
 
     pub(super) fn exempt(&self, namespace: &Label) -> Decided {
@@ -83,7 +101,7 @@ impl Draft {
         }
         check_exemptions(state.exempt_namespaces().count() + 1)?;
         let reason = format!("namespace {namespace}, which is exempt from the default");
-        Ok(Some((EgressEvent::Exempted(namespace.clone()), reason)))
+        Ok(Some(EgressDecision { event: EgressEvent::Exempted(namespace.clone()), reason }))
     }
 }
 

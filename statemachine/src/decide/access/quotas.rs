@@ -34,11 +34,12 @@ impl Draft {
         let inherited = namespace.and(state.own_quota(None));
         // A first quota copies the default, so that raising one limit does not lift all the others.
         let (limits, rules) = before.clone().or_else(|| inherited.clone()).unwrap_or_default();
-        let quota = change.map(|change| (limits.changed(change.0), rules.changed(&change.1)));
+        let quota = change.map(|(of_limits, of_rules)| (limits.changed(*of_limits), rules.changed(of_rules)));
         // A quota without limits matters only as an exemption from the default.
         let mut quota = quota.filter(|quota| inherited.is_some() || *quota != Default::default());
         if let Some((_, rules)) = &mut quota {
             check_rules(rules)?;
+            // Volumes have whole MiB, so a ceiling is rounded as the disks that it is compared with are.
             for size in [&mut rules.defaults.disk_bytes, &mut rules.max.disk_bytes] {
                 *size = size.and_then(|size| check_size(size).ok());
             }

@@ -2,6 +2,8 @@
 
 use std::borrow::Cow;
 
+use sandkeeper_vocabulary::nanos::SECOND;
+
 use crate::access::{Amount, Amounts, SandboxRules};
 use crate::command::{CreateSandbox, Expiry};
 use crate::draft::Draft;
@@ -16,8 +18,6 @@ use crate::spec::{RUNTIME_CLASS_LABEL, SandboxSpec};
 use crate::state::Sandbox;
 use crate::values::ids::{Label, Timestamp};
 use crate::volume::{MAX_VOLUME_BYTES, MIN_VOLUME_BYTES, OwnedVolume, VolumeKind};
-
-const SECOND: i64 = 1_000_000_000;
 
 impl Draft {
     /// A create with the defaults of a namespace for what its sandbox is started with.
@@ -41,7 +41,9 @@ impl Draft {
             (&mut spec.resources.cpu_millis, defaults.cpu_millis),
             (&mut spec.resources.memory_bytes, defaults.memory_bytes),
         ] {
-            *amount = default.filter(|_| *amount == 0).unwrap_or(*amount);
+            if *amount == 0 {
+                *amount = default.unwrap_or(0);
+            }
         }
         if spec.runtime_class.is_none() && labels.get(RUNTIME_CLASS_LABEL).is_none() {
             spec.runtime_class.clone_from(&rules.runtime_class);
@@ -65,8 +67,8 @@ impl Draft {
         let disk = template.mounts().iter().find(|mount| mount.kind == VolumeKind::Disk);
         let disk = disk.and_then(|mount| self.state().volume(&mount.volume));
         // The expiry time of a job or build is a generous guard that no caller has chosen.
-        let is_one_off = template.job.or(template.build).is_some();
-        let stops = rules.stop_on_expiry.is_some() && template.keeps_files();
+        let is_one_off = template.is_one_off();
+        let stops = rules.stop_on_expiry.is_some() && template.has_user_files();
         let amounts = Amounts {
             cpu_millis: Some(template.resources.cpu_millis),
             memory_bytes: Some(template.resources.memory_bytes),
@@ -169,14 +171,14 @@ fn seconds_until(now: Timestamp, time: Timestamp) -> u64 {
 /// The steps of a build write to layers of their own, and the cases of a job to memory.
 fn can_have_disk(spec: &SandboxSpec) -> bool {
     let writes_elsewhere =
-        spec.template.build.is_some() || spec.template.job_needs.is_some_and(JobNeeds::has_cases);
+        spec.template.is_build() || spec.template.job_needs.is_some_and(JobNeeds::has_cases);
     !(spec.template.image.is_empty() || spec.read_only_root || writes_elsewhere)
 }
 
 fn check_class(rules: &SandboxRules, spec: &SandboxSpec) -> Result<(), Rejection> {
     let Some(required) = &rules.runtime_class else { return Ok(()) };
     let problem = match &spec.template.runtime_class {
-        _ if spec.template.image.is_empty() && spec.template.build.is_none() => {
+        _ if spec.template.image.is_empty() && !spec.template.is_build() => {
             "has no image; name one".to_owned()
         }
         Some(class) if class == required => return Ok(()),
@@ -189,6 +191,7 @@ fn check_class(rules: &SandboxRules, spec: &SandboxSpec) -> Result<(), Rejection
 
 /// Checks that sandboxes can have the amounts of these rules.
 pub(super) fn check_rules(rules: &SandboxRules) -> Result<(), Rejection> {
+    // In the order of `Amounts::each`: CPU, memory, disk and lifetime.
     let ranges = [
         (1, MAX_CPU_MILLIS),
         (1, MAX_MEMORY_BYTES),

@@ -119,8 +119,8 @@ impl Draft {
         }
         // A namespace may exceed its share of the requests while the table has plenty of space.
         let (used, limit) = state.request_table_usage();
-        let plenty = if command.is_release() { limit / 4 * 3 } else { limit / 2 };
-        if !is_remembered || used < plenty {
+        let threshold = if command.is_release() { limit / 4 * 3 } else { limit / 2 };
+        if !is_remembered || used < threshold {
             return Ok(());
         }
         let (own, what) = if state.cluster_version() < REQUEST_BYTES_SINCE {

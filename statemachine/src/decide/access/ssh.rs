@@ -2,6 +2,8 @@
 
 use std::fmt::Write as _;
 
+use sandkeeper_vocabulary::labels::SSH_KEY;
+
 use crate::access::{
     AccessEvent, Credential, Grants, Quota, QuotaChange, Role, SshCommand, SshEvent, SshHostKey, SshKey,
     SshKeyId, SshKeyOrigin, SshPublicKey, Usage,
@@ -15,7 +17,7 @@ use crate::values::ids::{Label, Timestamp};
 use crate::version::DERIVED_ACCESS_SINCE;
 
 /// The most expired keys that one add deletes. More than one, so that the table shrinks.
-const PRUNED_AN_ADD: usize = 8;
+const PRUNED_PER_ADD: usize = 8;
 
 impl Draft {
     pub(super) fn decide_ssh(
@@ -90,7 +92,7 @@ impl Draft {
                     return Err(Rejection::SshKeyExists(public.id()));
                 }
                 self.displace_ssh_key(known.namespace.clone(), public.id());
-                self.make_room_for_ssh_key(namespace)?;
+                self.free_ssh_key_slot(namespace)?;
             }
             Some(known) => {
                 // Adding it with another credential moves it to that one, so that it outlasts the first.
@@ -109,7 +111,7 @@ impl Draft {
                     key = SshKey { boxes_of: key.boxes_of, ..known.clone() };
                 }
             }
-            None => self.make_room_for_ssh_key(namespace)?,
+            None => self.free_ssh_key_slot(namespace)?,
         }
         self.push_ssh_key(cause, key);
         Ok(())
@@ -135,14 +137,14 @@ impl Draft {
             _ if other == id => return Ok(id),
             Some(key) => key.boxes_of.unwrap_or(other),
             // The boxes of a lost key outlast its removal.
-            None if state.has_label_in(namespace, SshKeyId::LABEL, &other.to_string()) => other,
+            None if state.has_label_in(namespace, SSH_KEY, &other.to_string()) => other,
             None => return Err(Rejection::SshKeyNotFound(other)),
         };
         if owner != id && state.ssh().keys(Some(namespace), None).any(|key| key.boxes_of == Some(id)) {
             return Err(refused("other keys share its boxes; remove those first"));
         }
         let reaches_own = state.ssh().key(id).is_none_or(|key| key.boxes_of.is_none());
-        if owner != id && reaches_own && state.has_label_in(namespace, SshKeyId::LABEL, &id.to_string()) {
+        if owner != id && reaches_own && state.has_label_in(namespace, SSH_KEY, &id.to_string()) {
             return Err(refused(
                 "it has boxes of its own, which it could no longer reach; remove them first",
             ));
@@ -169,7 +171,7 @@ impl Draft {
     }
 
     /// Checks the limits for one more key, and deletes some expired keys.
-    fn make_room_for_ssh_key(&mut self, namespace: &Label) -> Result<(), Rejection> {
+    fn free_ssh_key_slot(&mut self, namespace: &Label) -> Result<(), Rejection> {
         let table = self.state().ssh();
         let now = self.next_time();
         if table.keys(Some(namespace), None).filter(|key| key.is_live(now)).count()
@@ -182,7 +184,7 @@ impl Draft {
         let is_full = table.key_count() >= MAX_SSH_KEYS;
         let expired = table.keys((!is_full).then_some(namespace), None).filter(|key| !key.is_live(now));
         let expired: Vec<_> =
-            expired.take(PRUNED_AN_ADD).map(|key| (key.namespace.clone(), key.public.id())).collect();
+            expired.take(PRUNED_PER_ADD).map(|key| (key.namespace.clone(), key.public.id())).collect();
         if is_full && expired.is_empty() {
             return Err(Rejection::FailedPrecondition(format!(
                 "the limit of {MAX_SSH_KEYS} SSH keys is reached; remove some"
@@ -231,10 +233,10 @@ impl Draft {
                         "SSH key {id} cannot sign up, because namespace {namespace} is in use; ask an admin to add the key"
                     )));
                 }
-                self.make_room_for_signup()?;
+                self.free_signup_slot()?;
             }
         }
-        self.make_room_for_ssh_key(&namespace)?;
+        self.free_ssh_key_slot(&namespace)?;
         if !has_quota {
             let change = QuotaChange {
                 sandboxes: quota.sandboxes.map(Some),
@@ -264,7 +266,7 @@ impl Draft {
     }
 
     /// At the limit, forgets a signup whose key was removed and whose namespace is empty.
-    fn make_room_for_signup(&mut self) -> Result<(), Rejection> {
+    fn free_signup_slot(&mut self) -> Result<(), Rejection> {
         let state = self.state();
         let table = self.state().ssh();
         if table.signups().len() < MAX_SSH_SIGNUPS {
@@ -330,9 +332,9 @@ fn is_permanent(key: &SshKey) -> bool {
 /// Whether a namespace has no sandbox, volume, snapshot, template, job, secret or SSH key.
 fn is_empty(state: &State, namespace: &Label) -> bool {
     state.usage(namespace) == Usage::default()
-        && state.job_bytes(namespace).1 == 0
+        && state.job_bytes(namespace).own == 0
         && state.ssh().keys(Some(namespace), None).next().is_none()
-        && !state.has_templates_in(namespace)
+        && state.template_count_in(namespace) == 0
         && state.secrets_in(namespace).next().is_none()
 }
 

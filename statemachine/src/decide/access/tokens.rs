@@ -2,6 +2,7 @@
 
 use std::fmt::Write as _;
 
+use sandkeeper_vocabulary::nanos::DAY;
 use smol_str::SmolStr;
 
 use crate::access::{
@@ -18,11 +19,11 @@ use crate::state::State;
 use crate::values::ids::{AgentId, Digest, Label, Timestamp};
 
 /// The most expired tokens that one create deletes. More than one, so that the table shrinks.
-const PRUNED_A_CREATE: usize = 8;
+const PRUNED_PER_CREATE: usize = 8;
 /// An open call outlasts this many rotations of its token.
 const EARLIER_SECRETS: usize = 8;
 /// The longest overlap of a rotation, in nanoseconds: 30 days.
-const MAX_OVERLAP: i64 = 30 * 24 * 3_600_000_000_000;
+const MAX_OVERLAP: i64 = 30 * DAY;
 
 impl Draft {
     pub(super) fn create_token(
@@ -60,7 +61,7 @@ impl Draft {
         let is_full = state.tokens().len() >= MAX_TOKENS;
         let cutoff = if is_full { now } else { now.plus(-EXPIRED_TOKEN_RETENTION_NANOS) };
         let old = state.tokens().filter(|token| token.spec.name != spec.name && expired_by(token, cutoff));
-        let pruned = old.take(PRUNED_A_CREATE).chain(state.token(&spec.name));
+        let pruned = old.take(PRUNED_PER_CREATE).chain(state.token(&spec.name));
         let pruned: Vec<_> = pruned.map(|token| token.spec.name.clone()).collect();
         if is_full && pruned.is_empty() {
             return Err(Rejection::FailedPrecondition(format!(
@@ -92,6 +93,7 @@ impl Draft {
         let state = self.state();
         let now = self.next_time();
         let token = state.token(name).ok_or_else(|| Rejection::TokenNotFound(name.clone()))?;
+        // A retry has the hash that the first attempt has set.
         if token.spec.hash == hash && token.rotation.is_some() {
             return Ok(Outcome::Token(Box::new(token.clone())));
         }
@@ -240,11 +242,11 @@ fn check_token(spec: &TokenSpec, ttl: Option<i64>) -> Result<(), Rejection> {
             let rule = format!("must be 1 to {MAX_JOIN_USES} for a control node's join token");
             require((1..=MAX_JOIN_USES).contains(&terms.max_uses), "max_uses", &rule);
         }
-        let good = terms.id.as_ref().is_none_or(|id| id.len() <= MAX_IDENTITY_BYTES);
-        require(good, "join_id", &format!("must have at most {MAX_IDENTITY_BYTES} bytes"));
+        let is_valid = terms.id.as_ref().is_none_or(|id| id.len() <= MAX_IDENTITY_BYTES);
+        require(is_valid, "join_id", &format!("must have at most {MAX_IDENTITY_BYTES} bytes"));
     } else {
-        let good = ttl.is_none_or(|ttl| (1..=MAX_DURATION_NANOS).contains(&ttl));
-        require(good, "ttl", "must be more than 0 and at most ten years");
+        let is_valid = ttl.is_none_or(|ttl| (1..=MAX_DURATION_NANOS).contains(&ttl));
+        require(is_valid, "ttl", "must be more than 0 and at most ten years");
     }
     if violations.is_empty() { Ok(()) } else { Err(Rejection::Invalid(violations)) }
 }

@@ -12,7 +12,7 @@ use crate::decide::Outcome;
 use crate::draft::{Cause, Draft};
 use crate::event::{EventKind, SandboxCreated, Subject};
 use crate::limits::{DEFAULT_RECOVERY_TIMEOUT_SECONDS, MAX_ADOPTION_BYTES, MAX_UNKNOWN_TOLD, check_create};
-use crate::placement::lack_of_room;
+use crate::placement::lack_of_capacity;
 use crate::rejection::Rejection;
 use crate::spec::shared_spec::SharedSpec;
 use crate::spec::{FailurePolicy, SandboxSpec};
@@ -31,7 +31,7 @@ pub struct Adoption {
 
 impl Draft {
     /// Lists the unmanaged sandboxes of one agent or of all, at most [`MAX_UNKNOWN_TOLD`].
-    pub(in crate::decide) fn tell_unknown(
+    pub(in crate::decide) fn list_unknown(
         &self,
         agent: Option<&AgentId>,
         context: &dyn DecisionContext,
@@ -39,26 +39,27 @@ impl Draft {
         if let Some(id) = agent {
             self.agent_named(id)?;
         }
-        let wanted = |unknown: &&UnknownSandbox| agent.is_none_or(|agent| unknown.agent == *agent);
-        let strange = |unknown: &&UnknownSandbox| {
+        let is_selected = |unknown: &&UnknownSandbox| agent.is_none_or(|agent| unknown.agent == *agent);
+        // The inventory may be older than an adoption.
+        let is_unmanaged = |unknown: &&UnknownSandbox| {
             self.state().is_unknown(&unknown.agent, &unknown.id, unknown.generation, unknown.origin)
         };
-        let there = context.unknown();
+        let reported = context.unknown();
         let asked = |record: &&Agent| agent.is_none_or(|agent| record.spec.agent_id == *agent);
-        let silent = |record: &&Agent| !there.contains_key(&record.spec.agent_id);
+        let silent = |record: &&Agent| !reported.contains_key(&record.spec.agent_id);
         let unheard = self.state().agents().filter(asked).filter(silent).count();
-        let found = there.values().flat_map(|of_agent| of_agent.iter());
-        let mut told: Vec<UnknownSandbox> = Vec::new();
+        let found = reported.values().flat_map(|of_agent| of_agent.iter());
+        let mut listed: Vec<UnknownSandbox> = Vec::new();
         let mut more = false;
-        for unknown in found.filter(wanted).filter(strange) {
-            more = told.len() == MAX_UNKNOWN_TOLD;
+        for unknown in found.filter(is_selected).filter(is_unmanaged) {
+            more = listed.len() == MAX_UNKNOWN_TOLD;
             if more {
                 break;
             }
             let UnknownSandbox { agent, id, generation, origin, adoptable: _ } = unknown;
             let agent = agent.clone();
             let id = id.clone();
-            told.push(UnknownSandbox {
+            listed.push(UnknownSandbox {
                 agent,
                 id,
                 generation: *generation,
@@ -66,7 +67,7 @@ impl Draft {
                 adoptable: None,
             });
         }
-        Ok(Outcome::Unknown { sandboxes: told, more, unheard })
+        Ok(Outcome::Unknown { sandboxes: listed, more, unheard })
     }
 
     /// Adopts these sandboxes of an agent, or all adoptable ones, into `namespace`.
@@ -89,19 +90,20 @@ impl Draft {
                  into another namespace that has none"
             )));
         }
-        let Some(there) = context.unknown().get(agent).cloned() else {
+        let Some(reported) = context.unknown().get(agent).cloned() else {
             return Err(Rejection::FailedPrecondition(format!(
                 "agent {agent} has not reported its sandboxes yet; try again shortly"
             )));
         };
-        let all: Vec<_>;
+        let adoptable: Vec<_>;
         let ids = if ids.is_empty() {
-            let unlabelled = there.iter().filter(|unknown| unknown.adoptable.is_some());
+            let unlabelled = reported.iter().filter(|unknown| unknown.adoptable.is_some());
             // Skip sandboxes that are already adopted but not labelled yet.
-            let unknown =
-                unlabelled.filter(|one| self.state().is_unknown(agent, &one.id, one.generation, one.origin));
-            all = unknown.map(|unknown| unknown.id.clone()).collect();
-            &all[..]
+            let unknown = unlabelled.filter(|unknown| {
+                self.state().is_unknown(agent, &unknown.id, unknown.generation, unknown.origin)
+            });
+            adoptable = unknown.map(|unknown| unknown.id.clone()).collect();
+            &adoptable[..]
         } else {
             ids
         };
@@ -111,7 +113,7 @@ impl Draft {
             let refused = if self.encoded_bytes() >= end {
                 Some("too many sandboxes for one request; run the command again".to_owned())
             } else {
-                let found = there.iter().find(|unknown| unknown.id == *id);
+                let found = reported.iter().find(|unknown| unknown.id == *id);
                 self.adopt(cause, agent, namespace, id, found).err()
             };
             adoptions.push(Adoption { id: id.clone(), refused });
@@ -119,7 +121,7 @@ impl Draft {
         Ok(Outcome::Adopted(adoptions))
     }
 
-    /// The error is a human-readable reason.
+    /// Creates and allocates one sandbox on the agent that runs it. The error is the text of [`Adoption::refused`].
     fn adopt(
         &mut self,
         cause: &mut Cause,
@@ -158,13 +160,14 @@ impl Draft {
         }
         let pool = self.state().agent(agent).map(|agent| agent.spec.pool.clone());
         let pool = pool.ok_or_else(|| Rejection::AgentNotFound(agent.clone()).to_string())?;
-        let create = as_asked_for(adoptable, name, pool);
+        // It must pass the limits of a create, although it runs already.
+        let create = equivalent_create(adoptable, name, pool);
         check_create(&create).map_err(|violations| Rejection::Invalid(violations).to_string())?;
         let CreateSandbox { spec, labels, .. } = create;
         let mut spec = self.state().resolve_runtime_class(&spec, &labels).map_err(|why| why.to_string())?;
         spec.bind_host_mounts();
         let record = self.state().agent(agent);
-        if let Some(lack) = record.and_then(|record| lack_of_room(record, &spec.template.shape())) {
+        if let Some(lack) = record.and_then(|record| lack_of_capacity(record, &spec.template.shape())) {
             return Err(format!(
                 "agent {agent} has {lack}; terminate some of its sandboxes or increase its capacity"
             ));
@@ -184,8 +187,8 @@ impl Draft {
     }
 }
 
-/// The equivalent create request.
-fn as_asked_for(adoptable: &Adoptable, name: SandboxName, pool: Label) -> CreateSandbox {
+/// The create that would have started an adoptable sandbox, so that the same limits can be checked.
+fn equivalent_create(adoptable: &Adoptable, name: SandboxName, pool: Label) -> CreateSandbox {
     let template =
         SharedSpec { pool, agent_selector: Labels::new(), ..SharedSpec::clone(&adoptable.spec.template) };
     let spec = SandboxSpec {

@@ -1,5 +1,6 @@
 //! What an agent's machine reports when it shuts down or leaves the cluster. Silence never has these effects.
 
+use super::Allocation;
 use crate::command::Departure;
 use crate::decide::Outcome;
 use crate::draft::{Cause, Draft};
@@ -12,7 +13,7 @@ use crate::values::ids::{AgentId, Incarnation};
 use crate::version::LAYERS_SINCE;
 
 const SHUT_DOWN: &str = "its machine was shut down";
-/// As the agent would report it after its next boot.
+/// The reason of a sandbox that a shutdown has ended, in the words that its agent would report after its next boot.
 const INTERRUPTED: &str = "interrupted: the host was shut down";
 const LEAVING: &str = "its machine is leaving the cluster";
 
@@ -57,9 +58,9 @@ impl Draft {
         }
         let end = self.encoded_bytes() + MAX_BULK_BYTES;
         let consequence = &mut cause.consequence();
-        for (sandbox, generation) in self.held_now(id) {
+        for Allocation { sandbox, generation } in self.held_now(id) {
             if self.encoded_bytes() >= end {
-                return self.answer_agent(id);
+                return self.agent_outcome(id);
             }
             let is_live = generation == sandbox.status.generation
                 && matches!(sandbox.status.phase, Phase::Allocated | Phase::Running | Phase::Lost);

@@ -8,6 +8,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use sandkeeper_vocabulary::nanos::SECOND;
+
 use crate::context::{DecisionContext, Reservations, StoreStatus};
 use crate::decide::Outcome;
 use crate::decide::agent::is_new_reason;
@@ -25,8 +27,9 @@ use crate::values::ids::{AgentId, Label, Timestamp};
 const SAVE_RETRY_SECONDS: i64 = 30;
 
 /// The remaining budget of one housekeeping pass.
-struct Left {
+struct DrainBudget {
     events: usize,
+    /// How many more pairs of a shape and an agent may be checked.
     checks: usize,
     /// Shapes that did not fit. Free capacity only shrinks during a pass.
     full: BTreeSet<Shape>,
@@ -46,8 +49,7 @@ impl Draft {
         terminate: bool,
     ) -> Result<Outcome, Rejection> {
         let agent = self.agent_named(id)?;
-        let good = deadline.is_none_or(|nanos| (0..=MAX_DURATION_NANOS).contains(&nanos));
-        if !good {
+        if deadline.is_some_and(|nanos| !(0..=MAX_DURATION_NANOS).contains(&nanos)) {
             return Err(Rejection::invalid("deadline", "must be between 0 and ten years"));
         }
         if terminate && deadline.is_none() {
@@ -63,12 +65,12 @@ impl Draft {
             let reason = if reason.is_empty() && agent.cordoned { &agent.reason } else { reason };
             self.push_agent(cause, id, EventKind::AgentDraining { deadline, terminate }, reason);
         }
-        self.answer_agent(id)
+        self.agent_outcome(id)
     }
 
     /// Advances all drains, within an approximate budget of events. Returns the pools in which warm instances are being
     /// evicted for a move.
-    pub(in crate::decide) fn drain_further(
+    pub(in crate::decide) fn advance_drains(
         &mut self,
         events: usize,
         context: &mut dyn DecisionContext,
@@ -76,7 +78,7 @@ impl Draft {
         let now = self.next_time();
         let drains = self.state().drains().map(|(agent, drain)| (agent.clone(), *drain));
         let drains: Vec<(AgentId, Drain)> = drains.collect();
-        let mut left = Left {
+        let mut budget = DrainBudget {
             events,
             checks: MAX_PLACEMENT_CHECKS,
             full: BTreeSet::new(),
@@ -84,74 +86,81 @@ impl Draft {
             contested: BTreeSet::new(),
         };
         'drains: for (agent, drain) in drains {
-            let over = drain.ends_all_at().is_some_and(|end| end <= now);
-            let leaving = self.state().leaving(&agent).filter(|(_, leave)| over || *leave == Leave::Move);
-            let leaving: Vec<(Sandbox, Leave)> = leaving.map(|(one, leave)| (one.clone(), leave)).collect();
+            let is_overdue = drain.ends_all_at().is_some_and(|end| end <= now);
+            // A sandbox that does not move is left alone until the deadline.
+            let leaving = self
+                .state()
+                .sandboxes_to_drain(&agent)
+                .filter(|(_, leave)| is_overdue || *leave == Leave::Move);
+            let leaving: Vec<(Sandbox, Leave)> =
+                leaving.map(|(sandbox, leave)| (sandbox.clone(), leave)).collect();
             for (sandbox, leave) in leaving {
                 let before = self.len();
                 match leave {
-                    Leave::Move => self.move_away(&agent, &sandbox, over, &mut left, context),
+                    Leave::Move => self.move_away(&agent, &sandbox, is_overdue, &mut budget, context),
                     Leave::End => self.end_at_deadline(&agent, &sandbox),
                 }
-                left.events = left.events.saturating_sub(self.len() - before);
-                if left.events == 0 {
+                budget.events = budget.events.saturating_sub(self.len() - before);
+                if budget.events == 0 {
                     break 'drains;
                 }
             }
         }
-        context.keep_reservations(left.reservations);
-        left.contested
+        context.keep_reservations(budget.reservations);
+        budget.contested
     }
 
     /// Stops a sandbox that has files to keep, and terminates any other.
     fn end_at_deadline(&mut self, agent: &AgentId, sandbox: &Sandbox) {
         let reason = format!("the drain deadline of agent {agent} has passed");
         let cause = &mut Cause::leader();
-        if self.stop_suspended(cause, sandbox, &reason) {
+        let is_stopped = self.stop_suspended(cause, sandbox, &reason);
+        if is_stopped {
             return;
         }
-        if self.keep_layer_if_wanted(cause, sandbox) || sandbox.spec.template.has_stored_files() {
+        let keeps_layer = self.keep_layer_if_wanted(cause, sandbox);
+        if keeps_layer || sandbox.spec.template.has_stored_files() {
             self.push_sandbox(cause, sandbox, EventKind::SandboxStopping { grace: None }, reason);
         } else {
             self.terminate(cause, sandbox, None, reason);
         }
     }
 
-    /// Places the next generation on another agent, if there is capacity that no queued sandbox needs. With `over`, the
+    /// Places the next generation on another agent, if there is capacity that no queued sandbox needs. With `is_overdue`, the
     /// sandbox leaves even without capacity, and waits in the queue.
     fn move_away(
         &mut self,
         agent: &AgentId,
         sandbox: &Sandbox,
-        over: bool,
-        left: &mut Left,
+        is_overdue: bool,
+        budget: &mut DrainBudget,
         context: &mut dyn DecisionContext,
     ) {
         // A reset would lose the memory of a virtual machine that is being saved or restored.
-        if !over && (sandbox.is_saving() || self.state().saved_memory(sandbox).is_some()) {
+        if !is_overdue && (sandbox.is_saving() || self.state().saved_memory(sandbox).is_some()) {
             return;
         }
-        if !over && self.has_failed_to_save(sandbox) {
+        if !is_overdue && self.has_failed_to_save(sandbox) {
             return;
         }
         // The leader commits it meanwhile. See `State::commits_for_drains`.
-        if !over && self.state().awaits_commit(sandbox) {
+        if !is_overdue && self.state().awaits_commit(sandbox) {
             return;
         }
         let shape = sandbox.spec.template.shape();
         let has_store =
             || self.state().volume_store().is_some() && context.store_status(agent) == StoreStatus::Available;
-        let may_move = !left.full.contains(&shape)
+        let may_move = !budget.full.contains(&shape)
             && self.state().queue_length(&shape) == 0
             && (shape.volumes.is_none() || has_store());
         let mut elsewhere = may_move
-            .then(|| self.destination(sandbox, &left.reservations, &mut left.checks, context))
+            .then(|| self.find_destination(sandbox, &budget.reservations, &mut budget.checks, context))
             .flatten();
-        if elsewhere.is_none() && !over {
+        if elsewhere.is_none() && !is_overdue {
             if may_move {
-                self.evict_for_move(sandbox, left, context);
+                self.evict_for_move(sandbox, budget, context);
             }
-            left.full.insert(shape);
+            budget.full.insert(shape);
             return;
         }
         let cause = &mut Cause::leader();
@@ -164,11 +173,16 @@ impl Draft {
         }
         let has_layer =
             self.state().sandbox(&sandbox.id).is_some_and(|now| now.spec.template.pinned_to().is_some());
-        if let Some(destination) = elsewhere.take_if(|_| shape.volumes.is_some() || has_layer) {
-            left.reservations.add(destination, sandbox.id.clone());
+        // It can be allocated only after its final copies, so the destination is reserved instead.
+        if (shape.volumes.is_some() || has_layer)
+            && let Some(destination) = elsewhere.take()
+        {
+            budget.reservations.add(destination, sandbox.id.clone());
         }
         let reason = format!("agent {agent} is draining");
-        if !over && sandbox.status.suspension.is_none() && self.state().memory_source(sandbox).is_some() {
+        // A suspend that is resumed at once saves its memory, and restores it on another agent.
+        if !is_overdue && sandbox.status.suspension.is_none() && self.state().memory_source(sandbox).is_some()
+        {
             self.push_sandbox(cause, sandbox, EventKind::SandboxSuspended, CauseKind::Drain.with(reason));
             return self.push_sandbox(cause, sandbox, EventKind::SandboxResuming, "");
         }
@@ -187,24 +201,24 @@ impl Draft {
             return status.cause().save == SaveState::Failed;
         }
         let retry_at = status.resumed.map(|seconds| i64::from(seconds.get()) + SAVE_RETRY_SECONDS);
-        retry_at.is_some_and(|seconds| self.next_time() < Timestamp(seconds * 1_000_000_000))
+        retry_at.is_some_and(|seconds| self.next_time() < Timestamp(seconds * SECOND))
             && self.state().memory_source(sandbox).is_some()
     }
 
     /// Terminates the warm instances that keep a sandbox from moving. It keeps running until they are gone.
-    fn evict_for_move(&mut self, sandbox: &Sandbox, left: &mut Left, context: &dyn DecisionContext) {
+    fn evict_for_move(&mut self, sandbox: &Sandbox, budget: &mut DrainBudget, context: &dyn DecisionContext) {
         let state = self.state();
         let shape = sandbox.spec.template.shape();
-        if !state.has_warm_instances() || left.checks == 0 {
+        if !state.has_warm_instances() || budget.checks == 0 {
             return;
         }
-        left.checks = left.checks.saturating_sub(state.warm_allocation_count());
-        let constraints = Constraints::of(context).for_move(state, sandbox).beside(&left.reservations);
+        budget.checks = budget.checks.saturating_sub(state.warm_allocation_count());
+        let constraints = Constraints::new(context).for_move(state, sandbox).beside(&budget.reservations);
         if !fits_after_evictions(state, &shape, constraints) {
             let Some(victims) = instances_to_evict(state, &shape, constraints, true) else { return };
             self.evict(&victims);
         }
-        left.contested.insert(shape.pool);
+        budget.contested.insert(shape.pool);
     }
 
     /// The reservations of the sandboxes that are still moving. A sandbox gets a new one if its destination no longer
@@ -221,13 +235,13 @@ impl Draft {
             }
         }
         let mut checks = MAX_PLACEMENT_CHECKS;
-        for sandbox in state.moving() {
+        for sandbox in state.moving_sandboxes() {
             let old = known.get(&sandbox.id).copied();
             let shape = sandbox.spec.template.shape();
-            // Every placement has left room for it, so the other reservations need no check.
+            // Every placement has left capacity for it, so the other reservations need no check.
             let none = Reservations::default();
             if place_on(state, old, &shape, self.preference_for_move(sandbox, &none, context), None).is_none()
-                && let Some(new) = self.destination(sandbox, &renewed, &mut checks, context)
+                && let Some(new) = self.find_destination(sandbox, &renewed, &mut checks, context)
             {
                 if let Some(old) = old {
                     renewed.remove(old, &sandbox.id);
@@ -238,8 +252,8 @@ impl Draft {
         renewed
     }
 
-    /// An agent that can take a sandbox once it has left its own.
-    fn destination(
+    /// Finds an agent that can take a sandbox once it has left its own, and charges the search to `checks`.
+    fn find_destination(
         &self,
         sandbox: &Sandbox,
         reservations: &Reservations,
@@ -259,7 +273,7 @@ impl Draft {
         reservations: &'a Reservations,
         context: &'a dyn DecisionContext,
     ) -> Preference<'a> {
-        let constraints = Constraints::of(context).for_move(self.state(), sandbox).beside(reservations);
-        Preference { constraints, ..Preference::of(context, &sandbox.spec.template) }
+        let constraints = Constraints::new(context).for_move(self.state(), sandbox).beside(reservations);
+        Preference { constraints, ..Preference::new(context, &sandbox.spec.template) }
     }
 }

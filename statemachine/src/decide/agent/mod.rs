@@ -15,12 +15,18 @@ use crate::rejection::Rejection;
 use crate::state::{Agent, AgentStatus, Phase, Sandbox};
 use crate::values::ids::{AgentId, Generation, Incarnation, SandboxId};
 
+/// An unreleased allocation, with a copy of its sandbox's record that stays usable while events are added.
+struct Allocation {
+    sandbox: Sandbox,
+    generation: Generation,
+}
+
 impl Draft {
     pub(super) fn agent_named(&self, id: &AgentId) -> Result<Agent, Rejection> {
         self.state().agent(id).cloned().ok_or_else(|| Rejection::AgentNotFound(id.clone()))
     }
 
-    pub(super) fn answer_agent(&self, id: &AgentId) -> Result<Outcome, Rejection> {
+    pub(super) fn agent_outcome(&self, id: &AgentId) -> Result<Outcome, Rejection> {
         Ok(Outcome::Agent(Box::new(self.agent_named(id)?)))
     }
 
@@ -37,12 +43,12 @@ impl Draft {
                 return Err(Rejection::TooManyAgents);
             }
             self.push_agent(cause, id, EventKind::AgentRegistered(Box::new(spec.clone())), "");
-            return self.answer_agent(id);
+            return self.agent_outcome(id);
         };
-        let is = spec.incarnation;
-        let was = known.spec.incarnation;
+        let new = spec.incarnation;
+        let old = known.spec.incarnation;
         let lost = known.status == AgentStatus::Lost;
-        if is.ledger != was.ledger && !lost {
+        if new.ledger != old.ledger && !lost {
             return Err(Rejection::FailedPrecondition(format!(
                 "agent {id} is already running with a different ledger; give this agent another --agent-id, or stop \
                  the other agent and wait until it is LOST"
@@ -50,7 +56,7 @@ impl Draft {
         }
         // A new ledger has no record of the old one's sandboxes, so their absence from it proves nothing.
         let held = self.state().held_by(id).count();
-        if is.ledger != was.ledger && held > 0 {
+        if new.ledger != old.ledger && held > 0 {
             return Err(Rejection::FailedPrecondition(format!(
                 "agent {id} is lost and still holds {held} sandbox{} under a different ledger; make sure that the old \
                  agent is shut down and run `agents remove {id} --fenced`, or give this agent another --agent-id",
@@ -58,17 +64,17 @@ impl Draft {
             )));
         }
         let pinned = self.state().disk_of(known).volumes;
-        if is.ledger != was.ledger && pinned > 0 {
+        if new.ledger != old.ledger && pinned > 0 {
             return Err(Rejection::FailedPrecondition(format!(
                 "agent {id} is lost and still has {} under a different ledger; if its disk is gone, run `agents remove \
                  {id} --discard-volumes`, or give this agent another --agent-id",
                 pinned_volumes(pinned)
             )));
         }
-        if is.ledger == was.ledger && is.start < was.start {
+        if new.ledger == old.ledger && new.start < old.start {
             return Err(Rejection::FailedPrecondition(format!(
                 "a newer process of agent {id} has registered (start {}; this process is start {})",
-                was.start, is.start
+                old.start, new.start
             )));
         }
         if *spec == *known.spec {
@@ -76,7 +82,7 @@ impl Draft {
                 self.push_agent(cause, id, EventKind::AgentReturned, "");
             }
         } else {
-            let reason = match (is.ledger == was.ledger, is.start == was.start) {
+            let reason = match (new.ledger == old.ledger, new.start == old.start) {
                 (false, _) => "registered with a new ledger",
                 (true, false) => "restarted",
                 // After a cluster upgrade. Nobody has touched the agent, so a cordon keeps its reason.
@@ -92,7 +98,7 @@ impl Draft {
             let reason = reason.to_owned();
             self.push_agent(cause, id, EventKind::AgentRegistered(Box::new(spec.clone())), reason);
         }
-        self.answer_agent(id)
+        self.agent_outcome(id)
     }
 
     pub(super) fn lose_agent(
@@ -115,40 +121,43 @@ impl Draft {
 
     /// Marks a bounded number of a lost agent's sandboxes LOST, and returns the count. The next housekeeping marks the
     /// rest.
-    pub(super) fn lose_sandboxes(&mut self, cause: &mut Cause, id: &AgentId, most: usize) -> usize {
-        let live = |(sandbox, generation): &(&Sandbox, Generation)| {
+    pub(super) fn lose_sandboxes(&mut self, cause: &mut Cause, id: &AgentId, limit: usize) -> usize {
+        let is_live = |(sandbox, generation): &(&Sandbox, Generation)| {
             *generation == sandbox.status.generation && sandbox.live_on() == Some(id)
         };
-        let live = self.state().held_by(id).filter(live).map(|(sandbox, _)| sandbox.clone());
-        let live: Vec<Sandbox> = live.take(most).collect();
+        let live = self.state().held_by(id).filter(is_live).map(|(sandbox, _)| sandbox.clone());
+        let live: Vec<Sandbox> = live.take(limit).collect();
         for sandbox in &live {
             self.push_sandbox(cause, sandbox, EventKind::SandboxLost, format!("agent {id} is lost"));
         }
         live.len()
     }
 
-    pub(super) fn hear_pressure(
+    pub(super) fn handle_pressure(
         &mut self,
         cause: &mut Cause,
         id: &AgentId,
         incarnation: Incarnation,
         pressure: Option<Pressure>,
     ) -> Outcome {
-        let is_news = |agent: &Agent| {
+        let is_change = |agent: &Agent| {
             agent.status == AgentStatus::Ready
                 && agent.spec.incarnation == incarnation
                 && agent.pressure != pressure
         };
-        if self.state().agent(id).is_some_and(is_news) {
-            let reason =
-                pressure.map_or_else(|| "no longer under pressure".to_owned(), |short| short.to_string());
+        if self.state().agent(id).is_some_and(is_change) {
+            let reason = pressure
+                .map_or_else(|| "no longer under pressure".to_owned(), |pressure| pressure.to_string());
             self.push_agent(cause, id, EventKind::AgentPressureChanged(pressure), reason);
         }
         Outcome::Done
     }
 
-    pub(super) fn held_now(&self, id: &AgentId) -> Vec<(Sandbox, Generation)> {
-        self.state().held_by(id).map(|(sandbox, generation)| (sandbox.clone(), generation)).collect()
+    fn held_now(&self, id: &AgentId) -> Vec<Allocation> {
+        self.state()
+            .held_by(id)
+            .map(|(sandbox, generation)| Allocation { sandbox: sandbox.clone(), generation })
+            .collect()
     }
 
     pub(super) fn cordon_agent(
@@ -161,14 +170,14 @@ impl Draft {
         if !agent.cordoned || is_new_reason(&agent, reason) {
             self.push_agent(cause, id, EventKind::AgentCordoned, reason);
         }
-        self.answer_agent(id)
+        self.agent_outcome(id)
     }
 
     pub(super) fn uncordon_agent(&mut self, cause: &mut Cause, id: &AgentId) -> Result<Outcome, Rejection> {
         if self.agent_named(id)?.cordoned {
             self.push_agent(cause, id, EventKind::AgentUncordoned, "");
         }
-        self.answer_agent(id)
+        self.agent_outcome(id)
     }
 
     pub(super) fn recover_agent(&mut self, cause: &mut Cause, id: &AgentId) -> Result<Outcome, Rejection> {
@@ -182,10 +191,10 @@ impl Draft {
             let reason = "no heartbeat; its recovery was resumed";
             self.push_agent(cause, id, EventKind::AgentRecoveryResumed, reason);
         }
-        self.answer_agent(id)
+        self.agent_outcome(id)
     }
 
-    pub(super) fn drop_agent(
+    pub(super) fn remove_agent(
         &mut self,
         cause: &mut Cause,
         id: &AgentId,
@@ -233,25 +242,26 @@ impl Draft {
             )));
         }
         let released = held.len() as u64;
+        // One entry may not hold it all. The agent's record as the outcome makes the caller repeat the command.
         let end = self.encoded_bytes() + MAX_BULK_BYTES;
         let reason = "its agent was removed as fenced";
         let consequence = &mut cause.consequence();
-        for (sandbox, generation) in held {
+        for Allocation { sandbox, generation } in held {
             if self.encoded_bytes() >= end {
-                return self.answer_agent(id);
+                return self.agent_outcome(id);
             }
             self.release_fenced(consequence, &sandbox.id, generation, reason);
         }
         for volume in self.state().volumes_pinned_to(id).cloned().collect::<Vec<_>>() {
             if self.encoded_bytes() >= end {
-                return self.answer_agent(id);
+                return self.agent_outcome(id);
             }
             self.break_pin(consequence, &volume, &format!("agent {id} was removed"));
         }
         let kept = self.state().layers_on(id).filter(|sandbox| sandbox.spec.template.layer.is_some());
         for sandbox in kept.cloned().collect::<Vec<_>>() {
             if self.encoded_bytes() >= end {
-                return self.answer_agent(id);
+                return self.agent_outcome(id);
             }
             self.give_up_layer(consequence, &sandbox, &format!("agent {id} was removed"));
         }

@@ -25,6 +25,7 @@ impl Draft {
         let is_open = |object: &Uuid| state.catalog_record(namespace, &ItemKey::Upload(*object)).is_some();
         let expired =
             || Rejection::FailedPrecondition("the upload has expired; upload the blob again".to_owned());
+        // A report counts only for the object that the blob still has: a later upload may have replaced it.
         let stored = |digest: &BlobDigest, object: &Uuid| {
             state.blob(namespace, *digest).filter(|blob| blob.object == *object)
         };
@@ -47,6 +48,7 @@ impl Draft {
                 );
             }
             &BlobAction::Commit { object, digest, bytes, ref alias } => {
+                // An intact blob with this digest stays, and the new upload is discarded. A damaged one is replaced.
                 if state.blob(namespace, digest).is_some_and(|blob| blob.state != BlobState::Damaged) {
                     self.close_upload(cause, namespace, object);
                     self.require_blobs(cause, namespace, [digest])?;

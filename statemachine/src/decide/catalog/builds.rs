@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use uuid::Uuid;
 
-use super::Among;
+use super::GarbageScope;
 use crate::command::{CreateSandbox, NewBuild};
 use crate::context::{DecisionContext, Placement, Reservations};
 use crate::decide::jobs::one_off;
@@ -41,7 +41,7 @@ impl Draft {
         }
         let create = self.sandbox_of_build(namespace, new, context);
         let agent = self.agent_with_cache(namespace, new).filter(|agent| context.is_connected(agent));
-        let sandbox = self.make_sandbox(cause, &create, &mut Preferring { agent, context })?;
+        let sandbox = self.add_sandbox(cause, &create, &mut Preferring { agent, context })?;
         if let Some(waiting) =
             self.state().sandbox(&sandbox).filter(|found| found.status.phase == Phase::Pending)
         {
@@ -61,11 +61,10 @@ impl Draft {
         let created = self.next_time();
         let progress = BuildProgress::Unfinished(Box::new(input));
         let build = Arc::new(Build { id, sandbox, created, request, images, templates, labels, progress });
-        // A trial that is always undone, so that the build does not fail at its end.
-        let trial: Result<(), _> = self.attempt(|draft| {
-            Err(draft.put_templates(&mut Cause::leader(), namespace, &build, BlobDigest::default()))
-        });
-        trial.or_else(|put| put)?;
+        // Templates that cannot be recorded reject the build now, instead of failing it at its end.
+        self.dry_run(|draft| {
+            draft.put_templates(&mut Cause::leader(), namespace, &build, BlobDigest::default())
+        })?;
         let reason = format!("build {id} of {}", build.repository());
         self.push_catalog(cause, namespace, CatalogChange::Put(Item::Build(Arc::clone(&build))), reason);
         self.require_blobs(cause, namespace, build.blobs())
@@ -145,13 +144,13 @@ impl Draft {
         else {
             return;
         };
-        let made_it = |build: &&Arc<Build>| {
+        let built_image = |build: &&Arc<Build>| {
             !build.templates.is_empty()
                 && build.result().is_some_and(|result| result.image == Ok(image.digest))
         };
         if let Some(id) = state
             .builds(&template.namespace)
-            .filter(made_it)
+            .filter(built_image)
             .max_by_key(|build| build.created)
             .map(|build| build.id)
         {
@@ -176,23 +175,22 @@ impl Draft {
         let build = self.state().build(namespace, id).cloned().ok_or(Rejection::BuildNotFound(id))?;
         let Some(input) = build.input() else { return Ok(()) };
         let mut replaced = BTreeSet::new();
-        let image = image.and_then(|content| {
-            let recorded = self.attempt(|draft| {
+        let recorded = image.and_then(|content| {
+            self.attempt(|draft| -> Result<_, Rejection> {
                 replaced = draft.put_image(cause, namespace, &content, &build.images)?;
-                draft.put_templates(cause, namespace, &build, content.digest)
-            });
-            recorded
-                .map(|()| content.digest)
-                .map_err(|why| BuildFailure::new(format!("cannot record the image: {why}")))
+                draft.put_templates(cause, namespace, &build, content.digest)?;
+                Ok(content.digest)
+            })
+            .map_err(|why| BuildFailure::new(format!("cannot record the image: {why}")))
         });
-        let image = image
+        let image = recorded
             .map_err(|failure| BuildFailure { message: bounded(failure.message, MAX_TEXT_BYTES), ..failure });
         let log = log.filter(|log| self.state().blob(namespace, *log).is_some());
         self.require_blobs(cause, namespace, log)?;
-        self.push_build_result(cause, (namespace, &build), image, log);
+        self.push_build_result(cause, namespace, &build, image, log);
         self.terminate_one_off(cause, &build.sandbox, "its build has finished");
         self.release_blobs(cause, namespace, &input.contexts.iter().copied().collect());
-        self.collect(cause, namespace, Among::Images(replaced));
+        self.collect(cause, namespace, GarbageScope::Images(replaced));
         Ok(())
     }
 }

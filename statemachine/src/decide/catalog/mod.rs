@@ -13,13 +13,14 @@ use crate::draft::{Cause, Draft};
 use crate::image::{BuildFailure, CatalogChange, ImageContent, Item, ItemKey, MAX_BLOBS, MAX_CATALOG_BYTES};
 use crate::image_name::{BlobDigest, ClusterImage, ImageName};
 use crate::rejection::Rejection;
+use crate::state::TableBytes;
 use crate::values::ids::Label;
 
 /// One collection stops after about this many items and released blobs, so that it fits into an entry.
 const COLLECTED_AT_ONCE: usize = 1_000;
 
-/// Where a collection looks for garbage.
-enum Among {
+/// Where a collection searches for garbage.
+enum GarbageScope {
     /// The images that have just lost a name.
     Images(BTreeSet<BlobDigest>),
     /// The whole catalog of the namespace.
@@ -33,10 +34,10 @@ impl Draft {
         CatalogCommand { namespace, action }: &CatalogCommand,
         context: &mut dyn DecisionContext,
     ) -> Result<Outcome, Rejection> {
-        let (before, own) = self.state().catalog_memory(namespace);
+        let TableBytes { total: before, own } = self.state().catalog_memory(namespace);
         self.attempt(|draft| {
             draft.change_catalog(cause, namespace, action, context)?;
-            let (after, _) = draft.state().catalog_memory(namespace);
+            let after = draft.state().catalog_memory(namespace).total;
             if action.is_new_work() && after > before {
                 let what = "bytes of records of blobs, images and builds";
                 if after > MAX_CATALOG_BYTES {
@@ -62,16 +63,17 @@ impl Draft {
             CatalogAction::Blob(action) => self.decide_blob(cause, namespace, action)?,
             CatalogAction::Tag(name, content) => {
                 let replaced = self.put_image(cause, namespace, content, std::slice::from_ref(name))?;
-                self.collect(cause, namespace, Among::Images(replaced));
+                self.collect(cause, namespace, GarbageScope::Images(replaced));
             }
             CatalogAction::Untag(name) => {
                 let digest = self.own_image(namespace, name)?;
                 let change = CatalogChange::Removed(vec![ItemKey::Tag(name.clone())]);
                 self.push_catalog(cause, namespace, change, format!("image {name}"));
-                self.collect(cause, namespace, Among::Images([digest].into()));
+                self.collect(cause, namespace, GarbageScope::Images([digest].into()));
             }
             CatalogAction::Share(name) => {
                 let digest = self.own_image(namespace, name)?;
+                // A shared name belongs to one namespace at a time.
                 self.unshare(cause, name);
                 let change = CatalogChange::Put(Item::SharedTag(name.clone(), digest));
                 self.push_catalog(cause, namespace, change, format!("shared image {name}: {digest}"));
@@ -79,10 +81,10 @@ impl Draft {
             CatalogAction::Unshare(name) => {
                 let missing = || Rejection::ImageNotFound(format!("{name} among the shared images"));
                 let (owner, digest) = self.unshare(cause, name).ok_or_else(missing)?;
-                self.collect(cause, &owner, Among::Images([digest].into()));
+                self.collect(cause, &owner, GarbageScope::Images([digest].into()));
             }
             CatalogAction::Collect { older_than } => {
-                self.collect(cause, namespace, Among::All { older_than: *older_than })
+                self.collect(cause, namespace, GarbageScope::All { older_than: *older_than })
             }
             CatalogAction::StartBuild(new) => self.start_build(cause, namespace, new, context)?,
             CatalogAction::CancelBuild { id, log } => {
@@ -154,7 +156,9 @@ impl Draft {
         }
         let mut replaced = BTreeSet::new();
         for name in names {
-            replaced.extend(self.own_image(namespace, name));
+            if let Ok(old) = self.own_image(namespace, name) {
+                replaced.insert(old);
+            }
             let change = CatalogChange::Put(Item::Tag(name.clone(), digest));
             self.push_catalog(cause, namespace, change, format!("image {name}: {digest}"));
         }
@@ -163,17 +167,17 @@ impl Draft {
 
     /// Removes an image unless something still uses it.
     pub(super) fn collect_image(&mut self, cause: &mut Cause, image: &ClusterImage) {
-        self.collect(cause, &image.namespace, Among::Images([image.digest].into()));
+        self.collect(cause, &image.namespace, GarbageScope::Images([image.digest].into()));
     }
 
-    fn collect(&mut self, cause: &mut Cause, namespace: &Label, among: Among) {
+    fn collect(&mut self, cause: &mut Cause, namespace: &Label, scope: GarbageScope) {
         let state = self.state();
         let mut builds = Vec::new();
         let mut others = Vec::new();
         let mut blobs = BTreeSet::<BlobDigest>::new();
-        let garbage = match among {
-            Among::Images(images) => state.unused_images(namespace, &images, self.next_time()),
-            Among::All { older_than } => state.garbage(namespace, self.next_time(), older_than),
+        let garbage = match scope {
+            GarbageScope::Images(images) => state.unused_images(namespace, &images, self.next_time()),
+            GarbageScope::All { older_than } => state.garbage(namespace, self.next_time(), older_than),
         };
         for item in garbage {
             match item {

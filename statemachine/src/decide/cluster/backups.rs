@@ -1,5 +1,7 @@
 //! Records the schedule of backups, and the leader's results.
 
+use sandkeeper_vocabulary::nanos::SECOND;
+
 use crate::cluster::backups::{BackupChange, BackupSettings};
 use crate::decide::Outcome;
 use crate::draft::{Cause, Draft};
@@ -17,7 +19,7 @@ impl Draft {
         let reason = match &mut change {
             BackupChange::Scheduled(Some(settings)) => {
                 check(settings)?;
-                let seconds = settings.interval / 1_000_000_000;
+                let seconds = settings.interval / SECOND;
                 format!("to {} every {seconds} s, keeping {}", settings.store, settings.keep)
             }
             BackupChange::Scheduled(None) => "turned off".to_owned(),

@@ -26,8 +26,9 @@ impl Draft {
         check_batch(creates)?;
         let create_all = |draft: &mut Self| draft.create_all(cause, creates, context);
         let rules = self.state().sandbox_rules(&creates[0].spec.name.namespace);
-        let get_disks = rules.is_some_and(|rules| rules.effective_defaults().disk_bytes.is_some());
-        let sandboxes = if get_disks
+        let has_default_disk = rules.is_some_and(|rules| rules.effective_defaults().disk_bytes.is_some());
+        // The cheaper rollback undoes only creates and allocations. Volumes and evictions add other events.
+        let sandboxes = if has_default_disk
             || self.state().has_warm_instances()
             || creates.iter().any(|create| create.volumes.is_some())
         {
@@ -49,35 +50,35 @@ impl Draft {
     ) -> Result<Vec<BatchSandbox>, Rejection> {
         let most = MAX_DECISION_BYTES - CLOSING_BYTES;
         let before = self.encoded_bytes();
-        let mut made = Vec::with_capacity(creates.len());
+        let mut batch = Vec::with_capacity(creates.len());
         for (index, create) in creates.iter().enumerate() {
             let name = &create.spec.name;
             let refused = |why| match why {
-                Rejection::Invalid(violations) => Rejection::Invalid(within(index, violations)),
+                Rejection::Invalid(violations) => Rejection::Invalid(in_batch(index, violations)),
                 why => Rejection::InBatch { index, name: name.clone(), why: Box::new(why) },
             };
             // The request is recorded by the batch's last event, which lists all sandboxes.
-            let id = self.make_sandbox(&mut cause.consequence(), create, context).map_err(refused)?;
+            let id = self.add_sandbox(&mut cause.consequence(), create, context).map_err(refused)?;
             let created = self.state().sandbox(&id).expect("the sandbox was just created").created;
-            made.push(BatchSandbox { id, name: name.name.clone(), created });
+            batch.push(BatchSandbox { id, name: name.name.clone(), created });
             let bytes = self.encoded_bytes() - before;
             if bytes > most {
                 let text = format!(
                     "the first {} creates already take {bytes} bytes in the log, and the limit for a batch is {most}; \
                      split it into smaller batches",
-                    made.len()
+                    batch.len()
                 );
                 return Err(Rejection::invalid("creates", text));
             }
         }
-        let sandboxes: Vec<SandboxId> = made.iter().map(|one| one.id.clone()).collect();
+        let sandboxes: Vec<SandboxId> = batch.iter().map(|sandbox| sandbox.id.clone()).collect();
         self.push(cause, Subject::default(), 0, EventKind::BatchCreated { sandboxes }, String::new());
-        Ok(made)
+        Ok(batch)
     }
 }
 
 /// Converts the violations of one create into violations of the batch.
-fn within(index: usize, violations: Vec<Violation>) -> Vec<Violation> {
+fn in_batch(index: usize, violations: Vec<Violation>) -> Vec<Violation> {
     let name =
         |found: Violation| Violation::new(format!("creates[{index}].{}", found.field), found.description);
     violations.into_iter().map(name).collect()

@@ -28,7 +28,7 @@ const NOT_UPLOADED: &str = "its files are not in the volume store yet; `sandkeep
 impl Fork {
     /// Whether it gets the root file system of this source as an image, because no copied volume has it.
     pub fn copies_root(&self, source: &SharedSpec) -> bool {
-        let has_disk = RootFiles::of(source) == RootFiles::Disk;
+        let has_disk = RootFiles::from_spec(source) == RootFiles::Disk;
         !source.image.is_empty() && !has_disk && (source.mounts().is_empty() || self.files_only.is_some())
     }
 }
@@ -61,7 +61,7 @@ impl Draft {
                         CauseKind::Fork.with(FORK),
                     );
                 }
-                return Ok(self.answer_about(&source, self.state().revision()));
+                return Ok(self.sandbox_outcome(&source, self.state().revision()));
             }
             Some(ForkMemory::Copy) if self.state().has_memory_outside_store(&source) => {
                 return refused("it was resumed before its memory was copied; try again".to_owned());
@@ -96,6 +96,7 @@ impl Draft {
             wait: fork.wait,
             queue: fork.queue,
         };
+        // These describe the source's own past, which a fork does not inherit.
         let template = create.spec.template_mut();
         template.origin = None;
         template.job = None;
@@ -132,18 +133,17 @@ impl Draft {
                 draft.start(&mut cause.consequence(), &source, Queueing::ForCapacity, context)?;
             }
             if fork.stopped.is_some() {
-                return draft.make_stopped(cause, &create, mounts);
+                return draft.add_stopped(cause, &create, mounts);
             }
-            draft.make_with_mounts(cause, &create, mounts, context)
+            draft.add_with_mounts(cause, &create, mounts, context)
         })?;
-        Ok(self.answer_created(&id))
+        Ok(self.created_outcome(&id))
     }
 
     fn replace_image(&self, spec: &mut SharedSpec, image: Box<ClusterImage>) {
         spec.image = format!("{}@{}", spec.image.split('@').next().unwrap_or_default(), image.digest);
         // This keeps it from an older agent, which would leave out the nested containers in the image.
-        let is_nested =
-            spec.options().nesting.is_some() && self.state().cluster_version() >= KEPT_FILES_SINCE;
+        let is_nested = spec.options().has_nesting() && self.state().cluster_version() >= KEPT_FILES_SINCE;
         spec.kept_files = is_nested.then(|| image.clone());
         spec.cluster_image = Some(image);
     }
@@ -153,10 +153,10 @@ impl Draft {
         let state = self.state();
         let spec = &source.spec.template;
         let needed =
-            if spec.options().nesting.is_some() { Capabilities::KEEP_FILES } else { Capabilities::COMMIT };
+            if spec.options().has_nesting() { Capabilities::KEEP_FILES } else { Capabilities::COMMIT };
         let cannot = |why: &str| format!("cannot fork {}: {why}", source.spec.name);
         let why = match source.status.phase {
-            _ if state.cluster_version() < COMMITS_SINCE || spec.job.or(spec.build).is_some() => NO_VOLUME,
+            _ if state.cluster_version() < COMMITS_SINCE || spec.is_one_off() => NO_VOLUME,
             _ if state.root_at_rest(source).is_some() && state.has_root_outside_store(source) => NOT_UPLOADED,
             _ if state.root_at_rest(source).is_some() => return Ok(()),
             _ if state.saved_memory(source).is_some() => {

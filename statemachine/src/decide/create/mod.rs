@@ -8,6 +8,8 @@ pub(super) mod stream;
 
 use std::borrow::Cow;
 
+use sandkeeper_vocabulary::nanos::{MINUTE, SECOND};
+
 use super::scheduling::waiting::allocated;
 use crate::cluster::timeline::Timeline;
 use crate::command::{CreateSandbox, Expiry};
@@ -30,9 +32,9 @@ use crate::version::KEPT_SETTINGS_SINCE;
 use crate::volume::{Mount, VolumeRequests};
 
 /// How long a create without a capacity timeout waits for warm instances to be evicted, in nanoseconds.
-const EVICTION_TIMEOUT: i64 = 60_000_000_000;
+const EVICTION_TIMEOUT: i64 = MINUTE;
 /// How long it waits for an agent that can download its volumes. An agent waits as long for a stalled download.
-const STORE_TIMEOUT: i64 = 600_000_000_000;
+const STORE_TIMEOUT: i64 = 10 * MINUTE;
 const NO_STORE: &str = "no agent with capacity can use the volume store; see `sandkeeper agents list`";
 
 impl Draft {
@@ -45,19 +47,19 @@ impl Draft {
         if let Some(from) = &create.from_template {
             return self.create_from_template(cause, create, from, context);
         }
-        let id = self.make_sandbox(cause, create, context)?;
-        Ok(self.answer_created(&id))
+        let id = self.add_sandbox(cause, create, context)?;
+        Ok(self.created_outcome(&id))
     }
 
     /// The response for a sandbox that this command has created.
-    pub(super) fn answer_created(&self, id: &SandboxId) -> Outcome {
+    pub(super) fn created_outcome(&self, id: &SandboxId) -> Outcome {
         let sandbox = self.state().sandbox(id).expect("the sandbox was just created");
         // A new sandbox's place in the queue is the revision of its creation.
-        self.answer_about(sandbox, sandbox.status.queued)
+        self.sandbox_outcome(sandbox, sandbox.status.queued)
     }
 
     /// Creates a sandbox with its home and disk, or nothing.
-    pub(super) fn make_sandbox(
+    pub(super) fn add_sandbox(
         &mut self,
         cause: &mut Cause,
         create: &CreateSandbox,
@@ -66,23 +68,22 @@ impl Draft {
         let resolved = self.with_cluster_image(create).map_or(Cow::Borrowed(create), Cow::Owned);
         let create = &*self.with_defaults(&create.spec.name.namespace, resolved);
         // It needs a machine volume, even if it has no other.
-        let no_requests = create.spec.template.options().save_memory.map(|()| VolumeRequests::default());
+        let no_requests = create.spec.template.options().saves_memory().then(VolumeRequests::default);
         let Some(requests) = create.volumes.as_deref().or(no_requests.as_ref()) else {
-            return self.make_with_mounts(cause, create, Vec::new(), context);
+            return self.add_with_mounts(cause, create, Vec::new(), context);
         };
         // A repeated create should fail on its name, not on the volumes of its own first attempt.
         self.require_free_name(&create.spec.name)?;
         self.attempt(|draft| {
             let spec = draft.state().resolve_runtime_class(&create.spec, &create.labels)?;
             let mounts = draft.prepare_mounts(cause, &spec, requests, context)?;
-            draft.make_with_mounts(cause, create, mounts, context)
+            draft.add_with_mounts(cause, create, mounts, context)
         })
     }
 
     /// The create with the cluster image that it names. None: it names none, or comes from a template.
     fn with_cluster_image(&self, create: &CreateSandbox) -> Option<CreateSandbox> {
-        let spec =
-            Some(&create.spec.template).filter(|spec| spec.origin.is_none() && spec.build.is_none())?;
+        let spec = Some(&create.spec.template).filter(|spec| spec.origin.is_none() && !spec.is_build())?;
         let image = self.state().resolve_image(&create.spec.name.namespace, &spec.image)?;
         let mut create = create.clone();
         create.spec.template_mut().cluster_image = Some(image);
@@ -162,7 +163,7 @@ impl Draft {
     }
 
     /// Creates a FAST sandbox that needs no capacity until it is started. It is SUSPENDED if its volumes have saved memory.
-    pub(super) fn make_stopped(
+    pub(super) fn add_stopped(
         &mut self,
         cause: &mut Cause,
         create: &CreateSandbox,
@@ -173,7 +174,7 @@ impl Draft {
         let id = SandboxId::fast(&spec.name, self.next_time());
         self.require_free_id(&id)?;
         let subject = Subject::of_sandbox(&id, &spec.name, None);
-        let created = SandboxCreated::of(create, spec, expire_time, None);
+        let created = SandboxCreated::from_create(create, spec, expire_time, None);
         self.push(cause, subject, 0, EventKind::SandboxCreated(created), String::new());
         let sandbox = self.state().sandbox(&id).expect("the sandbox was just created").clone();
         self.push_sandbox(cause, &sandbox, EventKind::SandboxStopping { grace: None }, REASON);
@@ -189,7 +190,7 @@ impl Draft {
     }
 
     /// Creates a sandbox whose volumes exist and are free.
-    pub(super) fn make_with_mounts(
+    pub(super) fn add_with_mounts(
         &mut self,
         cause: &mut Cause,
         create: &CreateSandbox,
@@ -199,7 +200,8 @@ impl Draft {
         let (ref spec, mut expire_time) = self.checked_new_spec(cause, create, mounts)?;
         let created = self.next_time();
         let shape = spec.template.shape();
-        let (quota, lacks_quota) = self.quota_wait_of(create, &spec.template)?.unzip();
+        let quota_wait = self.quota_wait_of(create, &spec.template)?;
+        let quota = quota_wait.as_ref().map(|wait| wait.need);
         let queue = create.queue.filter(|timeout| *timeout > 0);
         let timeout = queue.or(create.wait);
         let ahead = self.state().queue_length(&shape);
@@ -208,10 +210,10 @@ impl Draft {
             None // queued sandboxes go first
         } else {
             let preferred =
-                Preference { can_wait: timeout.is_some(), ..Preference::of(context, &spec.template) };
+                Preference { can_wait: timeout.is_some(), ..Preference::new(context, &spec.template) };
             place(self.state(), &shape, preferred, None)
         };
-        let constraints = Constraints::of(context);
+        let constraints = Constraints::new(context);
         let lacks_store = agent.is_none() && waits_for_store(self.state(), &shape, constraints);
         if lacks_store && spec.template.is_warm() {
             return Err(Rejection::FailedPrecondition(NO_STORE.to_owned()));
@@ -244,6 +246,7 @@ impl Draft {
         let queue = queue.filter(|_| agent.is_none());
         if let Some(timeout) = queue {
             self.require_suitable_agent(&shape)?;
+            // A relative lifetime must not run out in the queue.
             if !matches!(create.expiry, Some(Expiry::At(_))) {
                 expire_time = expire_time.map(|time| time.plus(timeout));
             }
@@ -253,29 +256,35 @@ impl Draft {
             Mode::Strong => SandboxId::Strong(context.new_uuid()),
         };
         self.require_free_id(&id)?;
-        let reason = lacks_quota.unwrap_or_else(|| match (agent, &victims) {
-            (Some(_), _) => String::new(),
-            (None, Some(_)) => "warm instances are giving way to it".to_owned(),
+        let reason = match (quota_wait, agent) {
+            (Some(wait), _) => wait.reason,
+            (None, Some(_)) => String::new(),
+            (None, None) if victims.is_some() => "warm instances are giving way to it".to_owned(),
             (None, None) if lacks_store => NO_STORE.to_owned(),
-            (None, None) => self.why_it_waits(&shape, ahead, Constraints::of(context)),
-        });
+            (None, None) => self.why_it_waits(&shape, ahead, Constraints::new(context)),
+        };
         let may_wait = agent.is_none() || self.state().cluster_version() >= KEPT_SETTINGS_SINCE;
         let wait_until = wait.filter(|_| may_wait).map(|nanos| created.plus(nanos));
-        let kind =
-            EventKind::SandboxCreated(SandboxCreated::of(create, spec.clone(), expire_time, wait_until));
+        let kind = EventKind::SandboxCreated(SandboxCreated::from_create(
+            create,
+            spec.clone(),
+            expire_time,
+            wait_until,
+        ));
         let subject = Subject::of_sandbox(&id, &spec.name, None);
         let revision = self.state().revision() + 1;
-        let first = cause.event(subject.clone(), 0, kind, reason);
+        let first = cause.next_event(subject.clone(), 0, kind, reason);
         if let Some(agent) = agent {
             let subject = Subject { agent: Some(agent.spec.agent_id.clone()), ..subject };
-            let second = cause.event(subject, revision, allocated(agent, spec, 1, revision), String::new());
+            let second =
+                cause.next_event(subject, revision, allocated(agent, spec, 1, revision), String::new());
             self.push_all([first, second]);
         } else if quota.is_some() || queue.is_some() {
             let kind = EventKind::SandboxQueued {
                 wait: Wait { quota, undo: queue.map(|_| Undo::Remove) },
                 until: wait_until,
             };
-            let second = cause.event(subject, revision, kind, first.header.reason.clone());
+            let second = cause.next_event(subject, revision, kind, first.header.reason.clone());
             self.push_all([first, second]);
         } else {
             self.push_all([first]);
@@ -302,7 +311,7 @@ impl Draft {
 }
 
 impl SandboxCreated {
-    fn of(
+    fn from_create(
         create: &CreateSandbox,
         spec: SandboxSpec,
         expire_time: Option<Timestamp>,
@@ -322,7 +331,7 @@ impl Expiry {
             Self::After(nanos) => Ok(created.plus(nanos)),
             Self::At(time) if time > now => Ok(timeline.cluster_time(time)),
             Self::At(time) => {
-                let past = now.0.saturating_sub(time.0) / 1_000_000_000;
+                let past = now.0.saturating_sub(time.0) / SECOND;
                 Err(Rejection::invalid(
                     "expire_time",
                     format!("must be in the future, but is {past} s in the past"),

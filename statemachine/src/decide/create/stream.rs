@@ -19,17 +19,17 @@ impl Draft {
         acknowledged_below: u64,
         retention: i64,
     ) -> Result<Outcome, Rejection> {
-        let ends = self.end_of(retention)?;
+        let ends = self.retention_end(retention)?;
         let known = self.state().stream_client(stream).copied();
         // A new client may repeat its open as long as it has created nothing.
-        let made_some = known.is_some_and(|known| known.acknowledged_below > 1)
+        let has_created = known.is_some_and(|known| known.acknowledged_below > 1)
             || self.state().has_stream_answers(stream);
         match known {
             None if resume => return Err(Rejection::StreamForgotten(stream.client)),
             None if self.state().stream_count() >= MAX_STREAM_CLIENTS => {
                 return Err(Rejection::TooManyStreamClients);
             }
-            Some(_) if !resume && made_some => return Err(Rejection::StreamClientExists(stream.client)),
+            Some(_) if !resume && has_created => return Err(Rejection::StreamClientExists(stream.client)),
             _ => {}
         }
         if !resume && acknowledged_below > 1 {
@@ -50,7 +50,7 @@ impl Draft {
         position: StreamPosition,
         retention: i64,
     ) -> Result<Outcome, Rejection> {
-        let ends = self.end_of(retention)?;
+        let ends = self.retention_end(retention)?;
         let known = self.current_stream(stream, position)?;
         let acknowledged_below = known.acknowledged_below.max(position.acknowledged_below);
         let kind = EventKind::StreamKept { stream: stream.clone(), acknowledged_below, ends };
@@ -71,13 +71,14 @@ impl Draft {
     }
 
     /// The original response to a repeated create in a stream. None: the create is new and may proceed.
-    pub(in crate::decide) fn answer_in_stream(
+    pub(in crate::decide) fn replay_in_stream(
         &self,
         key: &RequestKey,
         position: StreamPosition,
         digest: [u8; 16],
     ) -> Result<Option<Outcome>, Rejection> {
-        let (RequestId::Stream { client, sequence }, Some(namespace)) = (&key.id, &key.namespace) else {
+        let RequestKey { id: RequestId::Stream { client, sequence }, namespace: Some(namespace) } = key
+        else {
             return Err(Rejection::invalid("sequence", "is required for a create in a stream"));
         };
         let stream = StreamKey { namespace: namespace.clone(), client: *client };
@@ -91,7 +92,7 @@ impl Draft {
             if answer.digest != digest {
                 return Err(Rejection::RequestIdReused(key.id.clone()));
             }
-            return self.answer_of(&answer.result).map(Some);
+            return self.replay_result(&answer.result).map(Some);
         }
         if sequence - acknowledged_below >= STREAM_WINDOW {
             return Err(Rejection::StreamWindowFull { sequence, acknowledged_below });
@@ -112,7 +113,7 @@ impl Draft {
         }
     }
 
-    fn end_of(&self, retention: i64) -> Result<Timestamp, Rejection> {
+    fn retention_end(&self, retention: i64) -> Result<Timestamp, Rejection> {
         if !(0..=MAX_DURATION_NANOS).contains(&retention) {
             return Err(Rejection::invalid("request_retention", "must be between 0 and ten years"));
         }

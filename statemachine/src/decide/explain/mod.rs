@@ -5,6 +5,7 @@
 
 mod volumes;
 
+use sandkeeper_vocabulary::nanos::SECOND;
 use serde::{Deserialize, Serialize};
 
 use crate::command::{SandboxRef, Target};
@@ -70,13 +71,13 @@ impl Draft {
             let of_pool = state.agents().filter(|agent| agent.spec.pool == shape.pool);
             let explained = |agent: &Agent| AgentExplained {
                 agent: agent.spec.agent_id.clone(),
-                lacks: lacks(state, agent, &shape, Constraints::of(context)),
+                lacks: lacks(state, agent, &shape, Constraints::new(context)),
             };
             agents = of_pool.take(MAX_AGENTS_EXPLAINED).map(explained).collect();
         }
         let takes_turns = state.cluster_version() >= TEAMS_SINCE;
         let ahead = (waits && (sees_all || takes_turns)).then(|| state.place_in_queue(&sandbox));
-        let mut said = match sandbox.status.phase {
+        let mut diagnosis = match sandbox.status.phase {
             Phase::Pending if let Some(need) = sandbox.status.quota_need() => {
                 let namespace = &sandbox.spec.name.namespace;
                 let why = state.why_not_admitted(namespace, need, &state.usage(namespace));
@@ -85,7 +86,7 @@ impl Draft {
                     advice: vec![format!("see the quota and its use: sandkeeper quota get -n {namespace}")],
                 }
             }
-            Phase::Pending if waits_for_store(state, &shape, Constraints::of(context)) => {
+            Phase::Pending if waits_for_store(state, &shape, Constraints::new(context)) => {
                 volumes::without_store()
             }
             Phase::Pending => {
@@ -101,15 +102,15 @@ impl Draft {
             Phase::Lost => lost(state, &sandbox),
         };
         if waits {
-            said.summary.extend(self.about_hold(&sandbox, context));
+            diagnosis.summary.extend(self.about_hold(&sandbox, context));
         }
         Ok(Outcome::Explained(Box::new(Explanation {
             queue_position: ahead.filter(|_| takes_turns).map(|ahead| ahead as u64 + 1),
             pool_agents: state.pool(&shape.pool).agents as u64,
             sandbox: Box::new(sandbox),
-            summary: said.summary,
+            summary: diagnosis.summary,
             agents,
-            advice: said.advice,
+            advice: diagnosis.advice,
         })))
     }
 
@@ -117,7 +118,7 @@ impl Draft {
     fn about_hold(&self, sandbox: &Sandbox, context: &dyn DecisionContext) -> Option<String> {
         let hold = context.reservations()?.holds.get(&sandbox.spec.template.pool)?;
         let whom = if hold.holder(self.state())?.id == sandbox.id { "it" } else { "another large sandbox" };
-        let seconds = (hold.until?.0 - self.next_time().0).max(0) / 1_000_000_000 + 1;
+        let seconds = (hold.until?.0 - self.next_time().0).max(0) / SECOND + 1;
         Some(format!(" One agent holds its freed capacity for {whom}, for at most {seconds} s more."))
     }
 }
@@ -134,12 +135,12 @@ fn pending(state: &State, sandbox: &Sandbox, shape: &Shape, ahead: Option<usize>
              on agent {}{why}.",
             older.generation, older.agent
         );
-        let off = format!(
+        let remove_agent = format!(
             "make sure that agent {0} is shut down, then run: sandkeeper agents remove {0} {1}",
             older.agent,
             state.removal_flags(&older.agent)
         );
-        return Diagnosis { summary, advice: if lost { vec![off] } else { Vec::new() } };
+        return Diagnosis { summary, advice: if lost { vec![remove_agent] } else { Vec::new() } };
     }
     let summary = match (state.pool(pool).agents, ahead) {
         (0, _) => format!("The sandbox is pending: pool {pool} has no agents."),
@@ -158,35 +159,41 @@ fn pending(state: &State, sandbox: &Sandbox, shape: &Shape, ahead: Option<usize>
     };
     let elsewhere =
         "terminate it and create it again with fewer resources, another --pool or a different --agent-label";
-    let room =
+    let free_capacity =
         format!("free capacity in pool {pool}: add an agent, or terminate sandboxes that are not needed");
-    let end = format!("or cancel it: sandkeeper terminate {}", named(name));
+    let end = format!("or cancel it: sandkeeper terminate {}", cli_name(name));
     let advice = if state.has_kept_files(sandbox) {
-        vec![room, format!("or stop it with its files: sandkeeper stop {} --keep-files", named(name))]
+        vec![
+            free_capacity,
+            format!("or stop it with its files: sandkeeper stop {} --keep-files", cli_name(name)),
+        ]
     } else if sandbox.spec.template.volumes.is_some() {
-        vec![room, format!("or stop it, which keeps its volumes: sandkeeper stop {}", named(name))]
+        vec![
+            free_capacity,
+            format!("or stop it, which keeps its volumes: sandkeeper stop {}", cli_name(name)),
+        ]
     } else {
-        vec![room, elsewhere.to_owned(), end]
+        vec![free_capacity, elsewhere.to_owned(), end]
     };
     Diagnosis { summary: summary + &before, advice }
 }
 
 fn allocated(state: &State, sandbox: &Sandbox, progress: Option<String>) -> Diagnosis {
     let status = &sandbox.status;
-    let agent = status.agent.as_ref().map_or("?", |agent| agent.as_str());
+    let agent = agent_name(sandbox);
     if let Some(older) = status.held.iter().find(|held| held.generation < status.generation) {
         let summary = format!(
             "Agent {agent} will start generation {} as soon as generation {} has stopped on agent {}.",
             status.generation, older.generation, older.agent
         );
-        let off = format!(
+        let remove_agent = format!(
             "agent {0} is lost; make sure that it is shut down, then run: sandkeeper agents remove {0} {1}",
             older.agent,
             state.removal_flags(&older.agent)
         );
         return Diagnosis {
             summary,
-            advice: if state.is_lost(&older.agent) { vec![off] } else { Vec::new() },
+            advice: if state.is_lost(&older.agent) { vec![remove_agent] } else { Vec::new() },
         };
     }
     if state.is_held_back(sandbox) {
@@ -204,7 +211,7 @@ fn allocated(state: &State, sandbox: &Sandbox, progress: Option<String>) -> Diag
 }
 
 fn suspended(sandbox: &Sandbox) -> Diagnosis {
-    let agent = sandbox.status.agent.as_ref().map_or("?", |agent| agent.as_str());
+    let agent = agent_name(sandbox);
     let then = if sandbox.is_saving() {
         "which is saving its memory"
     } else {
@@ -216,13 +223,13 @@ fn suspended(sandbox: &Sandbox) -> Diagnosis {
     );
     Diagnosis {
         summary,
-        advice: vec![format!("let it continue: sandkeeper resume {}", named(&sandbox.spec.name))],
+        advice: vec![format!("let it continue: sandkeeper resume {}", cli_name(&sandbox.spec.name))],
     }
 }
 
 fn running(state: &State, sandbox: &Sandbox, context: &dyn DecisionContext) -> Diagnosis {
     let status = &sandbox.status;
-    let agent = status.agent.as_ref().map_or("?", |agent| agent.as_str());
+    let agent = agent_name(sandbox);
     let restarts = match status.restarts {
         0 => String::new(),
         1 => " after 1 restart".to_owned(),
@@ -252,7 +259,7 @@ fn draining(state: &State, sandbox: &Sandbox, context: &dyn DecisionContext) -> 
             "The agent is draining, but the sandbox cannot move, because the cluster has no volume store.",
         );
     }
-    let constraints = Constraints::of(context).for_move(state, sandbox);
+    let constraints = Constraints::new(context).for_move(state, sandbox);
     let error = match context.store_status(agent) {
         StoreStatus::Unavailable(error) => error,
         _ if waits_for_store(state, &sandbox.spec.template.shape(), constraints) => {
@@ -285,7 +292,7 @@ fn terminating(state: &State, sandbox: &Sandbox) -> Diagnosis {
     );
     let lost = status.held.iter().map(|held| &held.agent).find(|agent| state.is_lost(agent));
     let advice = match lost {
-        Some(agent) => gone_from(state, agent),
+        Some(agent) => lost_agent_advice(state, agent),
         None => {
             format!("if this takes too long, kill it: sandkeeper terminate --id {} --grace 0s", sandbox.id)
         }
@@ -298,19 +305,22 @@ fn stopping(state: &State, sandbox: &Sandbox) -> Diagnosis {
     let agent = agents.clone().next().map_or("?", |agent| agent.as_str());
     let summary = format!("The sandbox is stopping and is not yet confirmed stopped on agent {agent}.");
     let kill = || {
-        format!("if this takes too long, kill it: sandkeeper stop {} --grace 0s", named(&sandbox.spec.name))
+        format!(
+            "if this takes too long, kill it: sandkeeper stop {} --grace 0s",
+            cli_name(&sandbox.spec.name)
+        )
     };
     let lost = agents.clone().find(|agent| state.is_lost(agent));
     // `sandkeeper stop` terminates a sandbox without volumes.
     let advice = lost
-        .map(|agent| gone_from(state, agent))
+        .map(|agent| lost_agent_advice(state, agent))
         .or_else(|| sandbox.spec.template.volumes.is_some().then(kill));
     Diagnosis { summary, advice: advice.into_iter().collect() }
 }
 
 fn failed(state: &State, sandbox: &Sandbox) -> Diagnosis {
     let status = &sandbox.status;
-    let name = named(&sandbox.spec.name);
+    let name = cli_name(&sandbox.spec.name);
     let reason = if status.reason.is_empty() { "reason unknown" } else { &status.reason };
     let how = if status.exit_code == Some(0) { "exited successfully" } else { "failed" };
     let mut summary = match &status.agent {
@@ -332,14 +342,14 @@ fn failed(state: &State, sandbox: &Sandbox) -> Diagnosis {
         if let Some(Held { generation, agent, .. }) =
             status.held.iter().find(|held| state.is_lost(&held.agent))
         {
-            let anew = format!(
+            let restart = format!(
                 " It will restart when generation {generation} is confirmed stopped on agent {agent}."
             );
-            summary.push_str(&anew);
-            advice.push(gone_from(state, agent));
+            summary.push_str(&restart);
+            advice.push(lost_agent_advice(state, agent));
         } else {
-            let anew = format!(" It will restart automatically {seconds} s after it stopped.");
-            summary.push_str(&anew);
+            let restart = format!(" It will restart automatically {seconds} s after it stopped.");
+            summary.push_str(&restart);
         }
     } else if state.has_kept_files(sandbox) {
         advice.push(format!("restart it with its kept files: sandkeeper start {name}"));
@@ -362,24 +372,24 @@ fn failed(state: &State, sandbox: &Sandbox) -> Diagnosis {
 
 fn lost(state: &State, sandbox: &Sandbox) -> Diagnosis {
     let status = &sandbox.status;
-    let name = named(&sandbox.spec.name);
-    let agent = status.agent.as_ref().map_or("?", |agent| agent.as_str());
-    let back = format!("bring agent {agent} back: sandboxes that still run there return to RUNNING");
+    let name = cli_name(&sandbox.spec.name);
+    let agent = agent_name(sandbox);
+    let bring_back = format!("bring agent {agent} back: sandboxes that still run there return to RUNNING");
     let flags = status.agent.as_ref().map_or("--fenced", |agent| state.removal_flags(agent));
     let restart = if state.has_kept_files(sandbox) { "start" } else { "reset" };
-    let off = format!(
+    let remove_agent = format!(
         "if the agent is permanently shut down, remove it and {restart} the sandbox: sandkeeper agents remove {agent} \
          {flags}; sandkeeper {restart} {name}"
     );
     // Without a lease, nothing stops the sandbox, however long its agent is silent.
     let recreated = status.is_recoverable() && status.lease.is_some();
     let unsaved = status.agent.as_ref().and_then(|agent| state.volume_without_fallback(sandbox, agent));
-    if let (true, Some(volume)) = (recreated, unsaved) {
+    if recreated && let Some(volume) = unsaved {
         let summary = format!(
             "Agent {agent} is not sending heartbeats. Volume {} has no checkpoint, so the sandbox can restart only there.",
             volume.name.short()
         );
-        return Diagnosis { summary, advice: vec![back, off] };
+        return Diagnosis { summary, advice: vec![bring_back, remove_agent] };
     }
     let paused = status.agent.as_ref().is_some_and(|agent| state.recovery_paused().contains(agent));
     let (then, advice) = match (recreated, paused) {
@@ -387,18 +397,18 @@ fn lost(state: &State, sandbox: &Sandbox) -> Diagnosis {
             let seconds = status.lease.unwrap_or_default().max(status.recovery_timeout_seconds);
             let then =
                 format!("The sandbox will restart on another agent after {seconds} s without a heartbeat");
-            (then, vec![back])
+            (then, vec![bring_back])
         }
         (true, true) => {
             let then = "Many agents were lost at the same time, so recovery is paused until they reconnect";
             let resume = format!(
                 "if the agents themselves have failed, resume recovery: sandkeeper agents recover {agent}"
             );
-            (then.to_owned(), vec![back, resume])
+            (then.to_owned(), vec![bring_back, resume])
         }
         (false, _) => (
             "The sandbox may still be running there, so it is not restarted elsewhere".to_owned(),
-            vec![back, off],
+            vec![bring_back, remove_agent],
         ),
     };
     Diagnosis {
@@ -410,7 +420,7 @@ fn lost(state: &State, sandbox: &Sandbox) -> Diagnosis {
     }
 }
 
-fn gone_from(state: &State, agent: &AgentId) -> String {
+fn lost_agent_advice(state: &State, agent: &AgentId) -> String {
     let flags = state.removal_flags(agent);
     format!(
         "agent {agent} is lost; wait until it reconnects, or make sure that it is shut down and run: sandkeeper \
@@ -419,10 +429,15 @@ fn gone_from(state: &State, agent: &AgentId) -> String {
 }
 
 /// Formats a name as the command line accepts it.
-fn named(name: &SandboxName) -> String {
+fn cli_name(name: &SandboxName) -> String {
     if name.namespace == Label::default_name() {
         name.name.to_string()
     } else {
         format!("{} -n {}", name.name, name.namespace)
     }
+}
+
+/// The agent of the current generation, for a phase in which a sandbox always has one.
+fn agent_name(sandbox: &Sandbox) -> &str {
+    sandbox.status.agent.as_ref().map_or("?", AgentId::as_str)
 }

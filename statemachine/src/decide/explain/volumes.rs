@@ -1,6 +1,6 @@
 //! The parts of an explanation that concern volumes.
 
-use super::{Diagnosis, named};
+use super::{Diagnosis, cli_name};
 use crate::spec::FailurePolicy;
 use crate::state::{Sandbox, State, Volume};
 use crate::values::ids::{AgentId, Label};
@@ -28,7 +28,7 @@ pub(super) fn without_store() -> Diagnosis {
 }
 
 pub(super) fn stopped(state: &State, sandbox: &Sandbox) -> Diagnosis {
-    let name = named(&sandbox.spec.name);
+    let name = cli_name(&sandbox.spec.name);
     let (summary, mut advice) = match state.saved_memory(sandbox) {
         Some(memory) => (
             format!(

@@ -5,6 +5,8 @@
 
 use std::sync::Arc;
 
+use sandkeeper_vocabulary::nanos::SECOND;
+
 use crate::access::Credential;
 use crate::decide::Outcome;
 use crate::draft::{Cause, Draft};
@@ -12,7 +14,7 @@ use crate::job::{JobEvent, JobInput};
 use crate::values::ids::SandboxId;
 
 /// How long a claim lasts, in nanoseconds. It outlasts a gateway's try and the pause after it.
-const CLAIM_TIME: i64 = 10_000_000_000;
+const CLAIM_TIME: i64 = 10 * SECOND;
 
 impl Draft {
     /// Makes the callback of a new job end with the caller's token.
@@ -34,7 +36,7 @@ impl Draft {
         let Some(job) = self.state().job(id).cloned() else { return Outcome::Done };
         let Some(callback) = job.due_callback() else { return Outcome::Done };
         let now = self.next_time();
-        if callback.token.is_some_and(|hash| !self.state().keeps_calls_of(hash, now)) {
+        if callback.token.is_some_and(|hash| !self.state().accepts_open_calls_of(hash, now)) {
             return self.finish_callback(cause, id, "the token that submitted the job has ended");
         }
         if callback.holder(now).is_none_or(|current| current == holder) {

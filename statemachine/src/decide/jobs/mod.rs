@@ -5,23 +5,25 @@ pub(super) mod callbacks;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use sandkeeper_vocabulary::nanos::HOUR;
+
 use crate::command::{CreateSandbox, Expiry, JobCommand};
 use crate::context::DecisionContext;
 use crate::decide::Outcome;
 use crate::draft::{Cause, Draft};
 use crate::job::{JobEvent, JobInput, JobNeeds, JobResult, RunMemory, Verdict};
-use crate::limits::job::{MAX_JOB_BLOB_BYTES, MAX_JOB_BYTES, MAX_JOBS, check_job};
+use crate::limits::job::{MAX_JOB_BLOB_BYTES, MAX_JOB_BLOBS_TOTAL_BYTES, MAX_JOB_BYTES, MAX_JOBS, check_job};
 use crate::limits::{MAX_BULK_BYTES, MAX_DURATION_NANOS};
 use crate::rejection::Rejection;
 use crate::spec::shared_spec::SharedSpec;
 use crate::spec::{FailurePolicy, Mode};
-use crate::state::{Job, JobProgress, Phase};
+use crate::state::{Job, JobProgress, Phase, TableBytes};
 use crate::values::ids::{Label, SandboxId, SandboxName, Timestamp};
 use crate::version::JUDGE_SINCE;
 use crate::volume::VolumeKind;
 
 /// How long a job's sandbox may take to start and to report, beside waiting for capacity and running, in nanoseconds.
-const START_MARGIN: i64 = 3_600_000_000_000;
+const START_MARGIN: i64 = HOUR;
 /// The most jobs that one housekeeping deletes.
 const DELETED_AT_ONCE: usize = 256;
 /// The memory limit of a case if its job has none, unless the template has a lower one.
@@ -52,8 +54,8 @@ impl Draft {
                         (Some(_), Some(())) => JobNeeds::Scores,
                     };
                     create.spec.template_mut().job_needs = Some(needs);
-                    for memory in
-                        Arc::make_mut(&mut input).options.iter_mut().flat_map(|options| &mut options.memory)
+                    if let Some(options) = &mut Arc::make_mut(&mut input).options
+                        && let Some(memory) = &mut options.memory
                     {
                         self.size_for_cases(&mut create, memory);
                     }
@@ -98,11 +100,15 @@ impl Draft {
     fn keep_job_blobs(&mut self, cause: &Cause, id: &SandboxId) -> Result<(), Rejection> {
         let Some(job) = self.state().job(id).cloned() else { return Ok(()) };
         let namespace = &job.name.namespace;
-        let (each, all) = MAX_JOB_BLOB_BYTES;
+
         let sizes =
             || job.blobs().filter_map(|digest| Some(self.state().blob(namespace, *digest)?.size_bytes));
-        if sizes().any(|size| size > each) || sizes().sum::<u64>() > all {
-            let rule = format!("its blobs may have {} GiB each, and {} GiB together", each >> 30, all >> 30);
+        if sizes().any(|size| size > MAX_JOB_BLOB_BYTES) || sizes().sum::<u64>() > MAX_JOB_BLOBS_TOTAL_BYTES {
+            let rule = format!(
+                "its blobs may have {} GiB each, and {} GiB together",
+                MAX_JOB_BLOB_BYTES >> 30,
+                MAX_JOB_BLOBS_TOTAL_BYTES >> 30
+            );
             return Err(Rejection::invalid("task", rule));
         }
         self.require_blobs(&mut cause.consequence(), namespace, job.blobs().copied())
@@ -128,7 +134,8 @@ impl Draft {
                 sandbox.id
             )));
         }
-        check_place(&sandbox.spec.template)?;
+        // Only the created sandbox shows what its template and its namespace have added.
+        check_can_run_cases(&sandbox.spec.template)?;
         let submitted = JobEvent::Submitted { input: Arc::clone(input), retention };
         self.push_job(cause, &sandbox.id, &sandbox.spec.name, submitted, "");
         self.keep_job_blobs(cause, &sandbox.id)?;
@@ -151,12 +158,12 @@ impl Draft {
     ) -> Result<(), Rejection> {
         let state = self.state();
         let count = state.jobs().len() as u64;
-        let (all, own) = state.charged_job_bytes(namespace);
-        if count > max_jobs || all > max_bytes {
+        let TableBytes { total, own } = state.charged_job_bytes(namespace);
+        if count > max_jobs || total > max_bytes {
             return Err(Rejection::TooManyJobs);
         }
         let what = "bytes of jobs, where an unfinished job reserves twice its output limit";
-        self.check_share(what, all, max_bytes, |_| own)?;
+        self.check_share(what, total, max_bytes, |_| own)?;
         let what = "jobs, where a finished job counts until its retention ends";
         self.check_share(what, count, max_jobs, |_| state.job_count(namespace))
     }
@@ -221,7 +228,7 @@ impl Draft {
 }
 
 /// Cases run on the host's kernel, and see only the root file system of their sandbox.
-fn check_place(spec: &SharedSpec) -> Result<(), Rejection> {
+fn check_can_run_cases(spec: &SharedSpec) -> Result<(), Rejection> {
     if !spec.job_needs.is_some_and(JobNeeds::has_cases) {
         return Ok(());
     }

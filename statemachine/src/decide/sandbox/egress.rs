@@ -15,7 +15,7 @@ use crate::state::{Phase, Sandbox};
 use crate::values::ids::Label;
 
 /// The most sandboxes that a rejection names.
-const NAMED: usize = 5;
+const MAX_NAMED_SANDBOXES: usize = 5;
 const ON_HOST_NETWORK: &str = "uses the host's network";
 
 impl Draft {
@@ -82,11 +82,12 @@ impl Draft {
         };
         let own = state.sandboxes().filter(|sandbox| sandbox.spec.name.namespace == *namespace);
         let live = own.filter(|sandbox| sandbox.status.phase != Phase::Terminating);
-        let mut obstacles: Vec<_> = live.filter_map(describe).take(NAMED + 1).collect();
+        // One more than the limit shows whether there are others.
+        let mut obstacles: Vec<_> = live.filter_map(describe).take(MAX_NAMED_SANDBOXES + 1).collect();
         if obstacles.is_empty() {
             return Ok(());
         }
-        if let Some(further) = obstacles.get_mut(NAMED) {
+        if let Some(further) = obstacles.get_mut(MAX_NAMED_SANDBOXES) {
             "and more".clone_into(further);
         }
         Err(Rejection::FailedPrecondition(format!(

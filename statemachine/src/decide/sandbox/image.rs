@@ -33,7 +33,7 @@ impl Draft {
         }
         let change = ImageChange { image, pulled: None, cluster_image, discard_files: asked.discard_files };
         let shape = change.applied_to(old).shape();
-        let why = if old.job.or(old.build).is_some() {
+        let why = if old.is_one_off() {
             "it runs a job or a build".to_owned()
         } else if old.image.is_empty() {
             "it has no image; create another sandbox".to_owned()
@@ -57,7 +57,7 @@ impl Draft {
         if self.disk_of_sandbox(sandbox).is_some() {
             Some("all files on its disk")
         } else if state.has_kept_files(sandbox)
-            || (sandbox.spec.template.options().keep_files.is_some() && sandbox.status.ever_ran)
+            || (sandbox.spec.template.options().keeps_files() && sandbox.status.ever_ran)
         {
             Some("the files that it has kept outside its volumes")
         } else if state.saved_memory(sandbox).is_some()
@@ -75,7 +75,7 @@ impl Draft {
     }
 
     /// Discards all that depends on the image that `sandbox` had before an update.
-    pub(in crate::decide) fn leave_image(&mut self, cause: &Cause, sandbox: &Sandbox, reason: &str) {
+    pub(in crate::decide) fn discard_image_state(&mut self, cause: &Cause, sandbox: &Sandbox, reason: &str) {
         self.invalidate_memory(cause, sandbox, reason);
         self.discard_files(cause, sandbox, reason);
         // Otherwise a stop could still keep the layer that an exit has left.

@@ -31,7 +31,7 @@ impl Draft {
         }
         check_stoppable(&sandbox, grace)?;
         self.check_keepable(&sandbox)?;
-        let has_option = sandbox.spec.template.options().keep_files.is_some();
+        let has_option = sandbox.spec.template.options().keeps_files();
         if has_option || !self.state().needs_commit(&sandbox) {
             self.keep_layer(cause, &sandbox, false);
             return Ok(self.stop(cause, &sandbox, grace));
@@ -56,7 +56,7 @@ impl Draft {
             // The request is remembered only when it is complete.
             self.push_sandbox(&mut cause.consequence(), &sandbox, EventKind::SandboxSuspended, reason);
         }
-        Ok(self.answer_about(&sandbox, self.state().revision()))
+        Ok(self.sandbox_outcome(&sandbox, self.state().revision()))
     }
 
     /// Fails if the next generation could not get all files of this one.
@@ -64,13 +64,13 @@ impl Draft {
         let state = self.state();
         let spec = &sandbox.spec.template;
         let status = &sandbox.status;
-        let root = RootFiles::of(spec);
+        let root = RootFiles::from_spec(spec);
         let cannot = |why: &str| format!("cannot keep the files of {}: {why}", sandbox.spec.name);
         let lacks_agent =
             sandbox.holder().is_some() && !state.holder_offers(sandbox, Capabilities::KEEP_FILES);
         let why = match status.phase {
-            _ if spec.job.or(spec.build).is_some() => "it runs a job or a build",
-            _ if root == RootFiles::Disk || spec.options().keep_files.is_some() => return Ok(()),
+            _ if spec.is_one_off() => "it runs a job or a build",
+            _ if root == RootFiles::Disk || spec.options().keeps_files() => return Ok(()),
             _ if spec.image.is_empty() || spec.has_vm_volumes() || lacks_agent => {
                 return Err(Rejection::NeedsDisk(cannot(
                     "only a container on a current agent with `--runtime oci` keeps them without a disk; create it with \
@@ -98,11 +98,11 @@ impl Draft {
     pub(in crate::decide) fn check_always_keepable(&self, sandbox: &Sandbox) -> Result<(), Rejection> {
         let spec = &sandbox.spec.template;
         let cannot = |why: &str| format!("cannot keep the files of {}: {why}", sandbox.spec.name);
-        if spec.job.or(spec.build).is_some() {
+        if spec.is_one_off() {
             return Err(Rejection::FailedPrecondition(cannot("it runs a job or a build")));
         }
         let lacks_agent = sandbox.holder().is_some() && !self.state().agent_keeps_layers(sandbox);
-        if RootFiles::of(spec) != RootFiles::Disk
+        if RootFiles::from_spec(spec) != RootFiles::Disk
             && (spec.image.is_empty() || spec.has_vm_volumes() || lacks_agent)
         {
             return Err(Rejection::NeedsDisk(cannot(
@@ -135,6 +135,6 @@ impl Draft {
         if let Some(earlier) = &sandbox.spec.template.kept_files {
             self.collect_image(cause, earlier);
         }
-        Ok(self.answer_about(&sandbox, self.state().revision()))
+        Ok(self.sandbox_outcome(&sandbox, self.state().revision()))
     }
 }

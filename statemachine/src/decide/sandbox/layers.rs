@@ -1,5 +1,7 @@
 //! What happens to a container's files when its processes end unasked, or its layer is lost.
 
+use sandkeeper_vocabulary::nanos::SECOND;
+
 use crate::command::Report;
 use crate::context::DecisionContext;
 use crate::draft::{Cause, Draft};
@@ -8,8 +10,6 @@ use crate::spec::FailurePolicy;
 use crate::state::{Phase, RootFiles, Sandbox};
 use crate::status::cause::{CauseKind, Reason};
 use crate::values::ids::AgentId;
-
-const SECOND: i64 = 1_000_000_000;
 
 impl Draft {
     /// Releases a generation that has ended on an agent that still has its files. A suspended container stops, so that it
@@ -23,7 +23,8 @@ impl Draft {
     ) {
         let reason = reason.into();
         let generation = sandbox.status.generation;
-        if self.stop_suspended(cause, sandbox, &reason.text) {
+        let is_stopped = self.stop_suspended(cause, sandbox, &reason.text);
+        if is_stopped {
             return self.push_sandbox(
                 cause,
                 sandbox,
@@ -51,9 +52,13 @@ impl Draft {
             _ if status.is_paused() => CauseKind::Interrupted,
             _ => return false,
         };
-        let has_root_on_volume = RootFiles::of(spec) != RootFiles::Agent && state.agent_keeps_layers(sandbox);
-        if !has_root_on_volume && !self.keep_layer_if_wanted(cause, sandbox) {
-            return false;
+        let has_root_on_volume =
+            RootFiles::from_spec(spec) != RootFiles::Agent && state.agent_keeps_layers(sandbox);
+        if !has_root_on_volume {
+            let keeps_layer = self.keep_layer_if_wanted(cause, sandbox);
+            if !keeps_layer {
+                return false;
+            }
         }
         self.discard_memory(cause, sandbox, why);
         let reason = kind.with(format!("its suspended processes have ended, and its files are kept: {why}"));
@@ -62,7 +67,7 @@ impl Draft {
     }
 
     /// Handles a start or a copy that has not found the sandbox's layer.
-    pub(in crate::decide) fn hear_layer_lost(
+    pub(in crate::decide) fn handle_layer_lost(
         &mut self,
         cause: &mut Cause,
         sandbox: &Sandbox,
@@ -97,8 +102,7 @@ impl Draft {
             return self.set_layer(cause, &now, None, why);
         }
         self.lose_files(cause, &now, why);
-        let has_rest =
-            spec.kept_files.is_some() || spec.volumes.is_some() || spec.options().keep_files.is_some();
+        let has_rest = spec.kept_files.is_some() || spec.volumes.is_some() || spec.options().keeps_files();
         if !has_rest
             && now.status.held.is_empty()
             && matches!(now.status.phase, Phase::Stopped | Phase::Pending)
@@ -114,15 +118,16 @@ impl Draft {
         }
     }
 
-    /// Frees at most `most` PENDING sandboxes whose layers are on lost agents. Returns how many events it added.
-    pub(in crate::decide) fn recover_layers(&mut self, most: usize) -> usize {
+    /// Frees at most `limit` PENDING sandboxes whose layers are on lost agents. Returns how many events it added.
+    pub(in crate::decide) fn recover_layers(&mut self, limit: usize) -> usize {
         let state = self.state();
         let before = self.len();
         let stranded = state.pending_with_pins().filter_map(|sandbox| {
             let agent = sandbox.spec.template.pinned_to()?;
             self.may_leave_layer(sandbox, agent).then(|| (sandbox.clone(), agent.clone()))
         });
-        let stranded: Vec<(Sandbox, AgentId)> = stranded.take(most / 3).collect();
+        // Giving up a layer adds up to three events.
+        let stranded: Vec<(Sandbox, AgentId)> = stranded.take(limit / 3).collect();
         for (sandbox, agent) in stranded {
             self.give_up_layer(&mut Cause::leader(), &sandbox, &format!("agent {agent} is lost"));
         }
@@ -153,7 +158,9 @@ impl Draft {
     pub(in crate::decide) fn begin_with_layer(&mut self, cause: &Cause, sandbox: &Sandbox) -> Option<String> {
         let spec = &sandbox.spec.template;
         self.set_layer_copied(cause, sandbox, false);
-        spec.lost_files?;
+        if !spec.has_lost_files() {
+            return None;
+        }
         self.set_layer(cause, sandbox, None, "it continues without its newest files");
         let origin = if spec.kept_files.is_some() { "its last copy" } else { "its image" };
         Some(format!("its newest files outside volumes were lost, so it has started from {origin}"))

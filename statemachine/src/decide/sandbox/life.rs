@@ -1,6 +1,7 @@
-//! Updating, resetting and terminating a sandbox.
+//! Resolves the target of a command, and updates, resets and terminates sandboxes.
 
-use crate::access::SshKeyId;
+use sandkeeper_vocabulary::labels::SSH_KEY;
+
 use crate::command::{SandboxRef, Target};
 use crate::context::DecisionContext;
 use crate::decide::Outcome;
@@ -68,15 +69,16 @@ impl Draft {
         }
         let image = update.image.as_ref().map_or(Ok(None), |asked| self.new_image(&sandbox, asked))?;
         let labels = update.labels.as_ref().map(|new| with_owner(new, &status.labels)).transpose()?;
-        let keep_files = update.keep_files.filter(|()| sandbox.spec.template.options().keep_files.is_none());
+        let keep_files = update.keep_files.filter(|()| !sandbox.spec.template.options().keeps_files());
         if keep_files.is_some() {
             self.check_always_keepable(&sandbox)?;
         }
+        // From here on it is the update that the event records, with the caller's values resolved.
         let update =
             &SandboxUpdate { expire_time, ttl: None, resources, image, labels, keep_files, ..update.clone() };
         let old = &*sandbox.spec.template;
         if let Some(Some(policy)) = update.on_expiry {
-            if old.job.or(old.build).is_some() {
+            if old.is_one_off() {
                 return Err(Rejection::invalid("options.on_expiry", "cannot be set for a job or a build"));
             }
             if policy.action == IdleAction::Suspend {
@@ -99,18 +101,11 @@ impl Draft {
                 .recovery_timeout_seconds
                 .is_none_or(|timeout| timeout == status.recovery_timeout_seconds);
         if unchanged {
-            return Ok(self.answer_about(&sandbox, status.revision));
+            return Ok(self.sandbox_outcome(&sandbox, status.revision));
         }
-        let labels = update.labels.as_ref().map_or(0, Labels::text_bytes);
-        let envs = new_envs
-            .as_ref()
-            .map_or(0, |new| new.environment_bytes().saturating_sub(old.environment_bytes()));
-        let egress = new_egress
-            .map_or(0, |new| new.options().egress_bytes().saturating_sub(old.options().egress_bytes()));
-        let image = update.image.as_ref().map_or(0, |new| new.image.len().saturating_sub(old.image.len()));
-        let more = (labels.saturating_sub(status.labels.text_bytes()) + envs + egress + image) as u64;
-        if more > 0 {
-            self.check_kept_bytes(more)?;
+        let growth = record_growth(&sandbox, update, new_envs.as_ref(), new_egress.as_ref());
+        if growth > 0 {
+            self.check_kept_bytes(growth)?;
         }
         let changes_envs = new_envs.is_some();
         if let Some(envs) = new_envs {
@@ -124,7 +119,7 @@ impl Draft {
             self.check_reset(&sandbox, context)?;
         }
         if let Some(resources) = resources {
-            self.make_room_for_save(cause, &sandbox, resources)?;
+            self.grow_machine_volume(cause, &sandbox, resources)?;
         }
         self.push_sandbox(cause, &sandbox, EventKind::SandboxUpdated(update.clone()), "");
         if keep_files.is_some() && status.phase == Phase::Failed {
@@ -133,24 +128,26 @@ impl Draft {
         let revision = self.state().revision();
         let reason = if update.image.is_some() { "its image changed" } else { "its environment changed" };
         if update.image.is_some() {
-            self.leave_image(cause, &sandbox, reason);
+            self.discard_image_state(cause, &sandbox, reason);
         } else if changes_envs {
             self.invalidate_memory(cause, &sandbox, reason);
             // The same update may have set the option.
             let updated = self.state().sandbox(&sandbox.id).unwrap_or(&sandbox).clone();
-            if restarts
-                && !self.keep_layer_if_wanted(cause, &updated)
-                && RootFiles::of(old) == RootFiles::Agent
-                && status.phase == Phase::Running
-            {
-                self.discard_files(cause, &sandbox, reason);
+            if restarts {
+                let keeps_layer = self.keep_layer_if_wanted(cause, &updated);
+                if !keeps_layer
+                    && RootFiles::from_spec(old) == RootFiles::Agent
+                    && status.phase == Phase::Running
+                {
+                    self.discard_files(cause, &sandbox, reason);
+                }
             }
         }
         if restarts {
             self.push_sandbox(cause, &sandbox, EventKind::SandboxReset, reason);
             self.place_again(cause, &sandbox, None, context);
         }
-        Ok(self.answer_about(&sandbox, revision))
+        Ok(self.sandbox_outcome(&sandbox, revision))
     }
 
     fn check_environment(
@@ -158,8 +155,7 @@ impl Draft {
         sandbox: &Sandbox,
         SharedSpec { envs, secrets, .. }: SharedSpec,
     ) -> Result<(), Rejection> {
-        let takes_secrets =
-            |agent: &Agent| agent.spec.effective_capabilities().features.contains(Capabilities::SECRETS);
+        let takes_secrets = |agent: &Agent| agent.spec.has_feature(Capabilities::SECRETS);
         let holder = sandbox.holder().and_then(|agent| self.state().agent(agent));
         if let Some(agent) = holder.filter(|agent| secrets.is_some() && !takes_secrets(agent)) {
             return Err(Rejection::FailedPrecondition(format!(
@@ -192,7 +188,7 @@ impl Draft {
         self.push_sandbox(cause, &sandbox, EventKind::SandboxReset, "reset by the caller");
         let revision = self.state().revision();
         self.place_again(cause, &sandbox, None, context);
-        Ok(self.answer_about(&sandbox, revision))
+        Ok(self.sandbox_outcome(&sandbox, revision))
     }
 
     fn check_reset(&self, sandbox: &Sandbox, context: &dyn DecisionContext) -> Result<(), Rejection> {
@@ -234,7 +230,7 @@ impl Draft {
                 sandbox.id
             )));
         }
-        if sandbox.status.phase != Phase::Failed && self.would_lose_its_place(sandbox, context) {
+        if sandbox.status.phase != Phase::Failed && self.would_lose_capacity_to_queue(sandbox, context) {
             return Err(Rejection::FailedPrecondition(format!(
                 "cannot reset sandbox {}: no agent has free capacity, so it would lose its allocation to pending \
                  sandboxes and queue behind them; reset it when there is capacity",
@@ -245,12 +241,12 @@ impl Draft {
     }
 
     /// Whether no agent has capacity now, and a queued sandbox would take the capacity that this one frees.
-    fn would_lose_its_place(&self, sandbox: &Sandbox, context: &dyn DecisionContext) -> bool {
+    fn would_lose_capacity_to_queue(&self, sandbox: &Sandbox, context: &dyn DecisionContext) -> bool {
         let shape = sandbox.spec.template.shape();
         let state = self.state();
         let Some(holder) = sandbox.holder().and_then(|agent| state.agent(agent)) else { return false };
         // Try the indexed lookup first: there may be as many shapes as waiting sandboxes.
-        place(state, &shape, Preference::of(context, &sandbox.spec.template), None).is_none()
+        place(state, &shape, Preference::new(context, &sandbox.spec.template), None).is_none()
             && any_fits_after(state, holder, sandbox, state.shapes_without_a_place(&shape.pool))
     }
 
@@ -267,8 +263,8 @@ impl Draft {
                 "{name} has volumes, so it was not terminated"
             )));
         }
-        let has_option = sandbox.spec.template.options().keep_files.is_some()
-            && sandbox.status.phase != Phase::Terminating;
+        let has_option =
+            sandbox.spec.template.options().keeps_files() && sandbox.status.phase != Phase::Terminating;
         if has_option || (sandbox.status.is_stopped() && sandbox.spec.template.has_stored_files()) {
             let name = &sandbox.spec.name;
             return Err(Rejection::FailedPrecondition(format!(
@@ -290,7 +286,7 @@ impl Draft {
         let revision = self.state().revision() + 1;
         if status.phase != Phase::Terminating {
             self.terminate(cause, &sandbox, grace, "terminated by the caller");
-            return Ok(self.answer_about(&sandbox, revision));
+            return Ok(self.sandbox_outcome(&sandbox, revision));
         }
         if sandbox.is_shorter_grace(grace) {
             self.push_sandbox(
@@ -299,9 +295,9 @@ impl Draft {
                 EventKind::SandboxTerminating { grace },
                 "grace period shortened",
             );
-            return Ok(self.answer_about(&sandbox, revision));
+            return Ok(self.sandbox_outcome(&sandbox, revision));
         }
-        Ok(self.answer_about(&sandbox, status.revision))
+        Ok(self.sandbox_outcome(&sandbox, status.revision))
     }
 
     /// Terminates a sandbox, and removes it at once if it holds no allocation. For `grace`, see
@@ -321,12 +317,31 @@ impl Draft {
     }
 }
 
+/// The bytes by which an update enlarges a sandbox's record. A part that shrinks does not make up for another.
+fn record_growth(
+    sandbox: &Sandbox,
+    update: &SandboxUpdate,
+    new_envs: Option<&SharedSpec>,
+    new_egress: Option<&SharedSpec>,
+) -> u64 {
+    let old = &sandbox.spec.template;
+    let labels = update
+        .labels
+        .as_ref()
+        .map_or(0, |new| new.text_bytes().saturating_sub(sandbox.status.labels.text_bytes()));
+    let envs = new_envs.map_or(0, |new| new.environment_bytes().saturating_sub(old.environment_bytes()));
+    let egress =
+        new_egress.map_or(0, |new| new.options().egress_bytes().saturating_sub(old.options().egress_bytes()));
+    let image = update.image.as_ref().map_or(0, |new| new.image.len().saturating_sub(old.image.len()));
+    (labels + envs + egress + image) as u64
+}
+
 /// The labels that replace `old`. A box keeps the label without which its owner could not log in.
 fn with_owner(new: &Labels, old: &Labels) -> Result<Labels, Rejection> {
-    let Some(owner) = old.get(SshKeyId::LABEL).filter(|_| new.get(SshKeyId::LABEL).is_none()) else {
+    let Some(owner) = old.get(SSH_KEY).filter(|_| new.get(SSH_KEY).is_none()) else {
         return Ok(new.clone());
     };
-    let labels: Labels = new.iter().chain([(SshKeyId::LABEL, owner)]).collect();
+    let labels: Labels = new.iter().chain([(SSH_KEY, owner)]).collect();
     check_update(&SandboxUpdate { labels: Some(labels.clone()), ..SandboxUpdate::default() })
         .map_err(Rejection::Invalid)?;
     Ok(labels)

@@ -15,7 +15,7 @@ use crate::volume::{SavedMemory, VolumeEvent};
 
 impl Draft {
     /// Records that the current generation has saved itself and ended.
-    pub(in crate::decide) fn hear_saved(
+    pub(in crate::decide) fn handle_saved(
         &mut self,
         cause: &mut Cause,
         sandbox: &Sandbox,
@@ -23,11 +23,9 @@ impl Draft {
         context: &mut dyn DecisionContext,
     ) {
         let status = &sandbox.status;
-        let generation = sandbox.status.generation;
-        let machine = sandbox.spec.template.machine_mount();
-        let Some(machine) = machine
-            .filter(|_| memory.is_bounded() && status.running_since.is_some() && status.held.len() == 1)
-        else {
+        let generation = status.generation;
+        let is_valid = memory.is_bounded() && status.running_since.is_some() && status.held.len() == 1;
+        let Some(machine) = sandbox.spec.template.machine_mount().filter(|_| is_valid) else {
             return self.fail(
                 cause,
                 sandbox,
@@ -59,7 +57,7 @@ impl Draft {
     }
 
     /// Records why a sandbox is only frozen.
-    pub(in crate::decide) fn hear_save_failed(&mut self, cause: &mut Cause, sandbox: &Sandbox, why: &str) {
+    pub(in crate::decide) fn handle_save_failed(&mut self, cause: &mut Cause, sandbox: &Sandbox, why: &str) {
         let why = legacy_reasons::without_save_prefix(why);
         if sandbox.spec.template.is_golden() {
             self.terminate(cause, sandbox, Some(0), why);
@@ -76,7 +74,12 @@ impl Draft {
     }
 
     /// Fails a generation whose memory image is damaged or missing. A golden snapshot with the same image is replaced.
-    pub(in crate::decide) fn hear_memory_lost(&mut self, cause: &mut Cause, sandbox: &Sandbox, reason: &str) {
+    pub(in crate::decide) fn handle_memory_lost(
+        &mut self,
+        cause: &mut Cause,
+        sandbox: &Sandbox,
+        reason: &str,
+    ) {
         let state = self.state();
         let template =
             sandbox.spec.template.origin.as_ref().map(|origin| origin.template_name(&sandbox.spec.name));

@@ -4,6 +4,8 @@
 //! the lease known to be in force ([`crate::state::Status::lease`]). The leader measures that time and then issues
 //! `RecoverSandbox`. `docs/concepts/guarantees.md` explains why this proves that the sandbox has stopped.
 
+use sandkeeper_vocabulary::nanos::SECOND;
+
 use crate::context::DecisionContext;
 use crate::decide::Outcome;
 use crate::draft::{Cause, Draft};
@@ -50,13 +52,13 @@ impl Draft {
     }
 
     /// Frees PENDING AUTO_RECREATE sandboxes whose volumes are pinned to an agent that has been lost for their recovery
-    /// timeout. They hold no generation, so no lease has to expire. Returns how many events it added, about `most`.
-    pub(in crate::decide) fn recover_pinned(&mut self, most: usize) -> usize {
+    /// timeout. They hold no generation, so no lease has to expire. Returns how many events it added, about `limit`.
+    pub(in crate::decide) fn recover_pinned(&mut self, limit: usize) -> usize {
         let state = self.state();
         let now = self.next_time();
         let before = self.len();
         let lost_agent = |sandbox: &Sandbox| {
-            let timeout = i64::from(sandbox.status.recovery_timeout_seconds) * 1_000_000_000;
+            let timeout = i64::from(sandbox.status.recovery_timeout_seconds) * SECOND;
             let due = |agent: &&AgentId| {
                 let since = state.agent(agent).and_then(|agent| agent.lost_since);
                 since.is_some_and(|since| since.plus(timeout) <= now)
@@ -75,7 +77,7 @@ impl Draft {
         }
         let paused = state.recovery_paused();
         for (sandbox, agent) in stranded.iter().filter(|(_, agent)| !paused.contains(agent)) {
-            if self.len() - before >= most {
+            if self.len() - before >= limit {
                 break;
             }
             self.abandon_agent(&mut Cause::leader(), sandbox, agent);
@@ -98,7 +100,7 @@ impl Draft {
         if sandbox.status.quota_need().is_some() || self.state().queue_length(&shape) != 1 {
             return;
         }
-        let preferred = Preference::of_queued(context, &sandbox.spec.template);
+        let preferred = Preference::for_queued(context, &sandbox.spec.template);
         let elsewhere = avoid.and_then(|avoid| place(self.state(), &shape, preferred, Some(avoid)));
         let found = elsewhere.or_else(|| place(self.state(), &shape, preferred, None));
         if let Some(agent) = found.map(|agent| agent.spec.agent_id.clone()) {

@@ -1,6 +1,7 @@
 //! Handles agents' sandbox reports. None is rejected; late ones and those from another incarnation are ignored.
 
 use sandkeeper_failpoints::{Bug, planted};
+use sandkeeper_vocabulary::nanos::SECOND;
 
 use crate::command::{Report, ReportedState};
 use crate::context::DecisionContext;
@@ -19,10 +20,10 @@ use crate::version::PRESSURE_SINCE;
 
 /// How early an agent may expire a sandbox by its own clock, in nanoseconds. Seconds per hour exceed the drift of any
 /// clock.
-const CLOCKS_APART: i64 = 5_000_000_000;
+const CLOCK_TOLERANCE: i64 = 5 * SECOND;
 
 impl Draft {
-    pub(in crate::decide) fn hear_report(
+    pub(in crate::decide) fn handle_report(
         &mut self,
         cause: &mut Cause,
         report: &Report,
@@ -30,33 +31,34 @@ impl Draft {
     ) -> Outcome {
         let Some(sandbox) = self.state().sandbox(&report.sandbox_id).cloned() else { return Outcome::Done };
         let agent = self.state().agent(&report.agent);
-        let same_life = agent.is_some_and(|agent| agent.spec.incarnation == report.incarnation);
+        let is_same_incarnation = agent.is_some_and(|agent| agent.spec.incarnation == report.incarnation);
         // A lost agent's reports of past events still hold, but a running report may predate the loss.
-        let heard_of = agent.is_some_and(|agent| agent.status == AgentStatus::Ready);
+        let is_agent_ready = agent.is_some_and(|agent| agent.status == AgentStatus::Ready);
         let unchecked = planted(Bug::GenerationNotChecked);
         let generation = if unchecked { sandbox.status.generation } else { report.generation };
         let holds = |held: &crate::state::Held| {
             held.generation == generation && (held.agent == report.agent || unchecked)
         };
-        if let (true, ReportedState::LayerLost { reason }) = (same_life, &report.state) {
-            self.hear_layer_lost(cause, &sandbox, report, reason, context);
+        // A copy may miss a layer while the sandbox holds no allocation.
+        if is_same_incarnation && let ReportedState::LayerLost { reason } = &report.state {
+            self.handle_layer_lost(cause, &sandbox, report, reason, context);
             return Outcome::Done;
         }
-        if !same_life || !sandbox.status.held.iter().any(holds) {
+        if !is_same_incarnation || !sandbox.status.held.iter().any(holds) {
             return Outcome::Done;
         }
         let phase = sandbox.status.phase;
         let current = generation == sandbox.status.generation;
-        let wanted = current && matches!(phase, Phase::Allocated | Phase::Running | Phase::Lost);
+        let is_live = current && matches!(phase, Phase::Allocated | Phase::Running | Phase::Lost);
         match &report.state {
-            ReportedState::Running { endpoints, lease_revision } if wanted && heard_of => {
-                self.hear_running(cause, &sandbox, endpoints);
-                self.hear_lease(cause, &sandbox, *lease_revision);
+            ReportedState::Running { endpoints, lease_revision } if is_live && is_agent_ready => {
+                self.handle_running(cause, &sandbox, endpoints);
+                self.handle_lease(cause, &sandbox, *lease_revision);
             }
-            ReportedState::Exited { exit_code, reason, expired, lease_over } if wanted => {
+            ReportedState::Exited { exit_code, reason, expired, lease_over } if is_live => {
                 self.discard_memory(cause, &sandbox, "the sandbox has run");
                 // The expiry may have been removed or extended while the agent stopped the sandbox.
-                let latest = self.next_time().plus(CLOCKS_APART);
+                let latest = self.next_time().plus(CLOCK_TOLERANCE);
                 if *expired && sandbox.end_time().is_some_and(|end| end <= latest) {
                     self.push_sandbox(
                         cause,
@@ -78,39 +80,41 @@ impl Draft {
                     self.fail_with_files(cause, &sandbox, *exit_code, reason);
                 }
             }
-            ReportedState::Evicted { reason } if wanted => self.hear_evicted(cause, &sandbox, reason),
-            ReportedState::OutOfMemory { exit_code, reason } if wanted => {
+            ReportedState::Evicted { reason } if is_live => self.handle_evicted(cause, &sandbox, reason),
+            ReportedState::OutOfMemory { exit_code, reason } if is_live => {
                 self.discard_memory(cause, &sandbox, "the sandbox has run");
                 self.catch_up_running(cause, &sandbox);
                 self.fail_with_files(cause, &sandbox, *exit_code, CauseKind::OutOfMemory.with(reason));
             }
-            ReportedState::MemoryConsumed { reason } if wanted => {
+            ReportedState::MemoryConsumed { reason } if is_live => {
                 self.fail_without_memory(cause, &sandbox, reason)
             }
-            ReportedState::StartFailed { reason } if wanted => {
+            ReportedState::StartFailed { reason } if is_live => {
                 self.fail(cause, &sandbox, Some(generation), None, reason);
             }
-            ReportedState::Saved(memory) if wanted => self.hear_saved(cause, &sandbox, memory, context),
-            ReportedState::SaveFailed { reason } if wanted && sandbox.is_saving() => {
-                self.hear_save_failed(cause, &sandbox, reason)
+            ReportedState::Saved(memory) if is_live => self.handle_saved(cause, &sandbox, memory, context),
+            ReportedState::SaveFailed { reason } if is_live && sandbox.is_saving() => {
+                self.handle_save_failed(cause, &sandbox, reason)
             }
-            ReportedState::MemoryLost { reason } if wanted => self.hear_memory_lost(cause, &sandbox, reason),
+            ReportedState::MemoryLost { reason } if is_live => {
+                self.handle_memory_lost(cause, &sandbox, reason)
+            }
             ReportedState::AdmissionRefused { reason } if current && phase == Phase::Allocated => {
-                self.move_on(cause, &sandbox, reason, context);
+                self.reschedule_refused(cause, &sandbox, reason, context);
             }
             // The outage itself may have failed the start, so this does not count as a refusal.
             ReportedState::AdmissionRefused { .. } if current && sandbox.status.is_lost_while_starting() => {
-                self.absent(cause, &sandbox, generation, context);
+                self.handle_absent(cause, &sandbox, generation, context);
             }
-            ReportedState::Idle if wanted && heard_of => self.hear_idle(cause, &sandbox),
-            ReportedState::NotReady { reason } if wanted => self.hear_not_ready(&sandbox, reason),
-            ReportedState::Absent => self.absent(cause, &sandbox, generation, context),
+            ReportedState::Idle if is_live && is_agent_ready => self.handle_idle(cause, &sandbox),
+            ReportedState::NotReady { reason } if is_live => self.handle_not_ready(&sandbox, reason),
+            ReportedState::Absent => self.handle_absent(cause, &sandbox, generation, context),
             _ => {}
         }
         Outcome::Done
     }
 
-    fn hear_evicted(&mut self, cause: &mut Cause, sandbox: &Sandbox, reason: &str) {
+    fn handle_evicted(&mut self, cause: &mut Cause, sandbox: &Sandbox, reason: &str) {
         let is_exempted =
             sandbox.status.wanted_lease().is_some() && self.state().cluster_version() >= PRESSURE_SINCE;
         let reason = format!("{reason}{}", if is_exempted { NOT_RECREATED } else { "" });
@@ -118,22 +122,22 @@ impl Draft {
         self.fail_with_files(cause, sandbox, None, CauseKind::Evicted.with(reason));
     }
 
-    fn hear_running(&mut self, cause: &mut Cause, sandbox: &Sandbox, endpoints: &[String]) {
+    fn handle_running(&mut self, cause: &mut Cause, sandbox: &Sandbox, endpoints: &[String]) {
         let status = &sandbox.status;
-        let within = endpoints.iter().filter(|endpoint| endpoint.len() <= MAX_ENDPOINT_BYTES);
-        let endpoints: Vec<_> = within.take(MAX_PORTS).cloned().collect();
+        let short_enough = endpoints.iter().filter(|endpoint| endpoint.len() <= MAX_ENDPOINT_BYTES);
+        let endpoints: Vec<_> = short_enough.take(MAX_PORTS).cloned().collect();
         if status.phase == Phase::Running && *status.endpoints == *endpoints {
             return;
         }
         let loss = if status.running_since.is_none() { self.begin_with_layer(cause, sandbox) } else { None };
         let reason = match status.phase {
             _ if let Some(loss) = loss => {
-                let of_volumes = self.older_files(sandbox);
+                let of_volumes = self.describe_older_files(sandbox);
                 if of_volumes.is_empty() { loss } else { format!("{loss}; {of_volumes}") }
             }
             _ if status.cause().kind == CauseKind::Idle => idle_reason(sandbox),
             Phase::Lost => "its agent reconnected and it is still running".to_owned(),
-            _ => self.older_files(sandbox),
+            _ => self.describe_older_files(sandbox),
         };
         let kind = EventKind::SandboxRunning { generation: status.generation, endpoints };
         self.push_sandbox(cause, sandbox, kind, reason);
@@ -164,7 +168,7 @@ impl Draft {
 
     /// Records the lease under which the agent runs the current generation. Only a report of the newest terms shortens
     /// a lease, because older terms may be superseded by ones still in flight.
-    fn hear_lease(&mut self, cause: &mut Cause, sandbox: &Sandbox, revision: Revision) {
+    fn handle_lease(&mut self, cause: &mut Cause, sandbox: &Sandbox, revision: Revision) {
         let status = &sandbox.status;
         if revision == status.lease_revision && status.lease != status.wanted_lease() {
             let kind = EventKind::SandboxLeaseConfirmed { generation: status.generation };
@@ -192,7 +196,7 @@ impl Draft {
         let Some(sandbox) = self.state().sandbox(id).cloned() else { return };
         let status = &sandbox.status;
         let failed = status.phase == Phase::Failed && !status.ever_ran;
-        if (sandbox.spec.mode == Mode::Strong || status.has_queued_in_vain())
+        if (sandbox.spec.mode == Mode::Strong || status.has_queue_timed_out())
             && failed
             && status.held.is_empty()
         {
@@ -201,7 +205,8 @@ impl Draft {
         }
     }
 
-    fn absent(
+    /// Handles the proof that an agent does not have a generation.
+    fn handle_absent(
         &mut self,
         cause: &mut Cause,
         sandbox: &Sandbox,
@@ -241,7 +246,7 @@ impl Draft {
     }
 
     /// Reschedules a sandbox that its agent refused. Nothing was started, so it may move at once.
-    fn move_on(
+    fn reschedule_refused(
         &mut self,
         cause: &mut Cause,
         sandbox: &Sandbox,
@@ -261,7 +266,7 @@ impl Draft {
             self.unpin_unused(cause, sandbox, "its agent refused the sandbox");
         }
         let unreleased = (!has_volumes).then_some(generation);
-        let preferred = Preference::of(context, &sandbox.spec.template).after(sandbox.status.refusals);
+        let preferred = Preference::new(context, &sandbox.spec.template).after(sandbox.status.refusals);
         let refused_by = sandbox.status.agent.as_ref();
         let elsewhere = place(self.state(), &sandbox.spec.template.shape(), preferred, refused_by);
         let elsewhere = elsewhere.map(|agent| agent.spec.agent_id.clone());

@@ -19,6 +19,7 @@ impl Draft {
     ) -> Result<Option<Resources>, Rejection> {
         let spec = &sandbox.spec.template;
         let status = &sandbox.status;
+        // An amount of 0 stays as it is. In a spec, it means that there is no limit.
         let given = |amount: u64| (amount > 0).then_some(amount);
         let cpu_millis = given(asked.cpu_millis);
         let memory_bytes = given(asked.memory_bytes);
@@ -37,7 +38,7 @@ impl Draft {
             memory_bytes.is_some_and(|new| given(spec.resources.memory_bytes).is_none_or(|old| new < old));
         let holder = sandbox.holder().and_then(|agent| self.state().agent(agent));
         let obstacle = match (status.phase, holder) {
-            _ if spec.job.or(spec.build).is_some() => Some("it runs a job or a build".to_owned()),
+            _ if spec.is_one_off() => Some("it runs a job or a build".to_owned()),
             _ if spec.has_vm_volumes() => Some("a virtual machine with volumes keeps its size".to_owned()),
             _ if shrinks && (sandbox.is_saving() || self.state().saved_memory(sandbox).is_some()) => {
                 Some("its saved memory may not fit; resume it first".to_owned())
@@ -54,7 +55,7 @@ impl Draft {
     }
 
     /// Enlarges the machine volume of a container, so that it can still be saved with these limits.
-    pub(in crate::decide) fn make_room_for_save(
+    pub(in crate::decide) fn grow_machine_volume(
         &mut self,
         cause: &Cause,
         sandbox: &Sandbox,
@@ -62,7 +63,7 @@ impl Draft {
     ) -> Result<(), Rejection> {
         let state = self.state();
         let Some(volume) = state.machine_volume(sandbox) else { return Ok(()) };
-        let has_disk = RootFiles::of(&sandbox.spec.template) == RootFiles::Disk;
+        let has_disk = RootFiles::from_spec(&sandbox.spec.template) == RootFiles::Disk;
         let size_bytes = machine_volume_bytes(new.memory_bytes, has_disk, false)
             .map_err(|why| Rejection::invalid("resources.memory_bytes", why))?;
         if size_bytes <= volume.size_bytes {
@@ -119,13 +120,14 @@ fn obstacle_on(
         format!(
             "only a container of the runtime `oci` with control groups is resized while it runs; {advice}"
         )
-    } else if spec.options().show_limits.is_some() {
+    } else if spec.options().shows_limits() {
         format!("its programs have seen its size through --show-limits; {advice}")
     } else if !context.is_connected(id) {
         format!("its agent {id} is not connected; try again")
     } else if new.cpu_millis > most.cpu_millis {
         format!("its agent {id} has at most {}m of CPU for it; ask for less, or {advice}", most.cpu_millis)
     } else if new.memory_bytes > most.memory_bytes {
+        // Rounded down to whole MiB.
         let most = format_size(most.memory_bytes >> 20 << 20);
         format!("its agent {id} has at most {most} of memory for it; ask for less, or {advice}")
     } else {

@@ -24,7 +24,7 @@ pub(in crate::decide) enum Queueing {
 }
 
 impl Queueing {
-    pub(in crate::decide) fn of(wait: bool, queue: Option<i64>) -> Self {
+    pub(in crate::decide) fn new(wait: bool, queue: Option<i64>) -> Self {
         queue
             .filter(|timeout| *timeout > 0)
             .map_or(if wait { Self::ForCapacity } else { Self::Never }, Self::Within)
@@ -41,7 +41,7 @@ impl Draft {
         let sandbox = self.owned_target(target)?;
         check_stoppable(&sandbox, grace)?;
         // Repeating a stop must not erase what the first one has kept.
-        if sandbox.spec.template.options().keep_files.is_some() {
+        if sandbox.spec.template.options().keeps_files() {
             self.keep_layer(cause, &sandbox, false);
         } else if !sandbox.status.is_stopped() {
             self.discard_files(cause, &sandbox, "the sandbox was stopped");
@@ -65,12 +65,12 @@ impl Draft {
         } else if status.phase == Phase::Stopping && sandbox.is_shorter_grace(grace) {
             &status.reason
         } else {
-            return self.answer_about(sandbox, status.revision);
+            return self.sandbox_outcome(sandbox, status.revision);
         };
         self.discard_memory(cause, sandbox, "the sandbox was stopped");
         let revision = self.state().revision() + 1;
         self.push_sandbox(cause, sandbox, EventKind::SandboxStopping { grace }, reason);
-        self.answer_about(sandbox, revision)
+        self.sandbox_outcome(sandbox, revision)
     }
 
     pub(in crate::decide) fn start_sandbox(
@@ -119,8 +119,9 @@ impl Draft {
                 state.removal_flags(agent)
             )));
         }
+        // Starting a sandbox that runs, or is about to, succeeds and changes nothing.
         if !matches!(status.phase, Phase::Stopping | Phase::Stopped | Phase::Failed) {
-            return Ok(self.answer_about(sandbox, status.revision));
+            return Ok(self.sandbox_outcome(sandbox, status.revision));
         }
         if status.held.len() > 1 {
             return Err(Rejection::FailedPrecondition(format!(
@@ -142,7 +143,7 @@ impl Draft {
             self.push_sandbox(cause, sandbox, kind, why.as_deref().unwrap_or(reason));
         }
         self.place_again(cause, sandbox, None, context);
-        Ok(self.answer_about(sandbox, revision))
+        Ok(self.sandbox_outcome(sandbox, revision))
     }
 
     /// The event for a start with a queue timeout, and why it waits for its quota, if it does.
@@ -155,15 +156,20 @@ impl Draft {
         let shape = sandbox.spec.template.shape();
         self.require_suitable_agent(&shape)?;
         let need = Need { is_new: false, resources: shape.resources, storage_bytes: 0 };
+        // A sandbox that holds an allocation, or is about to be recovered, still counts towards its quota.
         let is_counted = !status.held.is_empty() || status.is_recoverable();
-        let (quota, why) =
-            if is_counted { None } else { self.quota_wait(&sandbox.spec.name.namespace, need, 0)? }.unzip();
+        let quota_wait =
+            if is_counted { None } else { self.quota_wait(&sandbox.spec.name.namespace, need, 0)? };
+        let quota = quota_wait.as_ref().map(|wait| wait.need);
         if quota.is_some() {
             self.check_queue(&shape)?;
         }
         let undo = Some(if status.idle_timed_out() { Undo::Idle } else { Undo::Stop });
         let until = Some(self.next_time().plus(timeout));
-        Ok((EventKind::SandboxQueued { wait: Wait { quota, undo }, until }, why))
+        Ok((
+            EventKind::SandboxQueued { wait: Wait { quota, undo }, until },
+            quota_wait.map(|wait| wait.reason),
+        ))
     }
 
     /// Returns a sandbox to rest, if it is PENDING after a start with a queue timeout. Returns whether it was.
@@ -190,13 +196,13 @@ impl Draft {
         let state = self.state();
         let template = &sandbox.spec.template;
         let shape = template.shape();
-        let preferred = Preference::of(context, template);
+        let preferred = Preference::new(context, template);
         if state.queue_length(&shape) == 0 && place(state, &shape, preferred, None).is_some() {
             return Ok(());
         }
         let mut pinned = state.volumes_of(sandbox).filter_map(|volume| Some((volume, volume.pinned_to()?)));
         let stuck = pinned.clone().find(|(_, agent)| state.is_lost(agent));
-        if let (false, Some((volume, agent))) = (wait, stuck) {
+        if !wait && let Some((volume, agent)) = stuck {
             return Err(Rejection::FailedPrecondition(format!(
                 "cannot start {}: volume {name} is pinned to agent {agent}, which is lost; wait until the agent \
                  reconnects, or give up the data that only it has with `sandkeeper volume unpin {name} --force`",
@@ -208,11 +214,11 @@ impl Draft {
         let uploading =
             (state.volume_store().is_some() && pinned.next().is_some()) || template.pinned_to().is_some();
         let constraints = preferred.constraints;
-        let gets_room = || {
+        let will_get_capacity = || {
             waits_for_store(state, &shape, constraints)
                 || instances_to_evict(state, &shape, constraints, false).is_some()
         };
-        if !wait && !uploading && sandbox.status.held.is_empty() && !gets_room() {
+        if !wait && !uploading && sandbox.status.held.is_empty() && !will_get_capacity() {
             return Err(Rejection::NoCapacity(shortage_under(state, &shape, constraints)));
         }
         self.check_queue(&shape)

@@ -22,8 +22,9 @@ impl Draft {
         target: &Target,
     ) -> Result<Outcome, Rejection> {
         let sandbox = self.owned_target(target)?;
-        if self.undo_start(cause, &sandbox, "its start was withdrawn by the caller") {
-            return Ok(self.answer_about(&sandbox, self.state().revision()));
+        let is_withdrawn = self.undo_start(cause, &sandbox, "its start was withdrawn by the caller");
+        if is_withdrawn {
+            return Ok(self.sandbox_outcome(&sandbox, self.state().revision()));
         }
         let is_saved = sandbox.status.is_saved();
         if !is_saved {
@@ -31,11 +32,11 @@ impl Draft {
         }
         // The repeated event replaces the cause, so that nothing wakes the sandbox any more.
         if sandbox.status.stays_suspended() {
-            return Ok(self.answer_about(&sandbox, sandbox.status.revision));
+            return Ok(self.sandbox_outcome(&sandbox, sandbox.status.revision));
         }
         self.require_freezer(&sandbox)?;
         self.push_sandbox(cause, &sandbox, EventKind::SandboxSuspended, "suspended by the caller");
-        Ok(self.answer_about(&sandbox, self.state().revision()))
+        Ok(self.sandbox_outcome(&sandbox, self.state().revision()))
     }
 
     pub(in crate::decide) fn resume_sandbox(
@@ -58,16 +59,16 @@ impl Draft {
         }
         require_running(&sandbox, "resume")?;
         if sandbox.status.suspension != Some(Suspension::Frozen) {
-            return Ok(self.answer_about(&sandbox, sandbox.status.revision));
+            return Ok(self.sandbox_outcome(&sandbox, sandbox.status.revision));
         }
         // A save cannot be cancelled, and the sandbox must not look RUNNING until it is restored.
         let kind = if sandbox.is_saving() { EventKind::SandboxResuming } else { EventKind::SandboxResumed };
         self.push_sandbox(cause, &sandbox, kind, "");
-        Ok(self.answer_about(&sandbox, self.state().revision()))
+        Ok(self.sandbox_outcome(&sandbox, self.state().revision()))
     }
 
     /// Applies the idle policy of a sandbox that its agent reports as idle.
-    pub(in crate::decide) fn hear_idle(&mut self, cause: &mut Cause, sandbox: &Sandbox) {
+    pub(in crate::decide) fn handle_idle(&mut self, cause: &mut Cause, sandbox: &Sandbox) {
         let Some(idle) = sandbox.idle_policy() else { return };
         if sandbox.status.phase != Phase::Running
             || sandbox.status.is_suspended()
@@ -129,9 +130,7 @@ impl Draft {
     /// Fails if the sandbox is on an agent that cannot freeze it.
     pub(in crate::decide) fn require_freezer(&self, sandbox: &Sandbox) -> Result<(), Rejection> {
         let agent = sandbox.holder().and_then(|agent| self.state().agent(agent));
-        if agent
-            .is_none_or(|agent| agent.spec.effective_capabilities().features.contains(Capabilities::FREEZE))
-        {
+        if agent.is_none_or(|agent| agent.spec.has_feature(Capabilities::FREEZE)) {
             return Ok(());
         }
         Err(Rejection::FailedPrecondition(format!(

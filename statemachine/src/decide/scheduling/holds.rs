@@ -8,6 +8,8 @@
 
 use std::collections::BTreeSet;
 
+use sandkeeper_vocabulary::nanos::SECOND;
+
 use crate::context::{DecisionContext, Hold};
 use crate::draft::Draft;
 use crate::placement::{Constraints, Preference, fits_without, is_too_full, place_on};
@@ -15,7 +17,6 @@ use crate::state::{Agent, Phase, Sandbox};
 use crate::values::ids::{AgentId, Label, Timestamp};
 use crate::version::WAITS_SINCE;
 
-const SECOND: i64 = 1_000_000_000;
 /// The limit of a hold that depends on older sandboxes, which may never end.
 const SHORT_HOLD: i64 = 30 * SECOND;
 /// The limit of a hold that depends only on work that ends by itself, and on sandboxes that have overtaken the holder.
@@ -33,9 +34,9 @@ impl Draft {
     ) {
         for pool in pools {
             if let Some(hold) = self.next_hold(freed, pool, context) {
-                let mut all = context.reservations().cloned().unwrap_or_default();
-                all.holds.insert(pool.clone(), hold);
-                context.keep_reservations(all);
+                let mut reservations = context.reservations().cloned().unwrap_or_default();
+                reservations.holds.insert(pool.clone(), hold);
+                context.keep_reservations(reservations);
             }
         }
     }
@@ -56,7 +57,7 @@ impl Draft {
         }
         let agent = freed.iter().filter_map(|id| state.agent(id)).find(|agent| agent.spec.pool == *pool)?;
         let heads: BTreeSet<_> = state.queue_heads(pool).collect();
-        let preferred = Preference { constraints: Constraints::of(context), ..Preference::default() };
+        let preferred = Preference { constraints: Constraints::new(context), ..Preference::default() };
         let (sandbox, _) = heads
             .iter()
             .filter_map(|head| state.sandbox(&head.id))
@@ -90,7 +91,7 @@ impl Draft {
         let leaving = state.held_by(&agent.spec.agent_id).filter_map(|(other, generation)| {
             let spec = &other.spec.template;
             let status = &other.status;
-            let leaves = spec.job.or(spec.build).is_some()
+            let leaves = spec.is_one_off()
                 || spec.is_warm()
                 || matches!(status.phase, Phase::Stopping | Phase::Terminating)
                 || other.end_time().is_some_and(|time| time <= end)
@@ -113,12 +114,14 @@ impl Draft {
 
     /// Ends the holds that have reached their limit or lost their agent.
     pub(in crate::decide) fn review_holds(&self, context: &mut dyn DecisionContext) {
-        let Some(mut all) = context.reservations().filter(|all| !all.holds.is_empty()).cloned() else {
+        let Some(mut reservations) =
+            context.reservations().filter(|reservations| !reservations.holds.is_empty()).cloned()
+        else {
             return;
         };
         let state = self.state();
         let now = self.next_time();
-        for (pool, mut hold) in std::mem::take(&mut all.holds) {
+        for (pool, mut hold) in std::mem::take(&mut reservations.holds) {
             let Some(agent) = state.agent(&hold.agent).filter(|agent| agent.spec.pool == pool) else {
                 continue;
             };
@@ -127,8 +130,8 @@ impl Draft {
                 hold.seen = now;
             }
             hold.until = hold.until.filter(|until| is_in_force && now < *until && agent.schedulable());
-            all.holds.insert(pool, hold);
+            reservations.holds.insert(pool, hold);
         }
-        context.keep_reservations(all);
+        context.keep_reservations(reservations);
     }
 }

@@ -9,6 +9,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use sandkeeper_vocabulary::nanos::SECOND;
+
 use crate::access::Usage;
 use crate::command::CreateSandbox;
 use crate::draft::{Cause, Draft};
@@ -27,7 +29,13 @@ const MAX_NEEDS: usize = 256;
 /// The budget of events for the admissions that follow a command. A larger command leaves them to housekeeping.
 const ADMITTED_AT_ONCE: usize = 32;
 /// A job that depends on other sandboxes blocks its queue in every fourth period of this length, in nanoseconds.
-const BLOCKING_PERIOD: i64 = 30_000_000_000;
+const BLOCKING_PERIOD: i64 = 30 * SECOND;
+
+/// The wait of a sandbox that its quota does not admit yet.
+pub(in crate::decide) struct QuotaWait {
+    pub need: Need,
+    pub reason: String,
+}
 
 impl State {
     /// What a new sandbox with this spec needs. Its volumes must exist.
@@ -51,8 +59,8 @@ impl Draft {
     fn has_blocking_head(&self, namespace: &Label, usage: &Usage) -> bool {
         let Some((head, need)) = self.state().quota_heads(namespace).next() else { return false };
         let period = (self.next_time().0 - head.created.0) / BLOCKING_PERIOD;
-        let insists = head.status.undo().is_some() || period % 4 == 1;
-        let lasting = if insists { Usage::default() } else { usage.without(usage.one_off, 0) };
+        let blocks_regardless = head.status.undo().is_some() || period % 4 == 1;
+        let lasting = if blocks_regardless { Usage::default() } else { usage.without(usage.one_off, 0) };
         self.state().quota(namespace).unwrap_or_default().admits(need, &lasting)
     }
 
@@ -65,7 +73,7 @@ impl Draft {
 
     fn may_wait_for_quota(&self, create: &CreateSandbox) -> bool {
         let spec = &create.spec.template;
-        let is_one_off = spec.job.or(spec.build).is_some() && create.wait.is_some();
+        let is_one_off = spec.is_one_off() && create.wait.is_some();
         (is_one_off || create.queue.is_some()) && self.state().cluster_version() >= WAITS_SINCE
     }
 
@@ -74,14 +82,14 @@ impl Draft {
         &self,
         create: &CreateSandbox,
         spec: &SharedSpec,
-    ) -> Result<Option<(Need, String)>, Rejection> {
+    ) -> Result<Option<QuotaWait>, Rejection> {
         if !self.may_wait_for_quota(create) {
             return Ok(None);
         }
         let need = self.state().need_of(spec);
         let namespace = &create.spec.name.namespace;
         match self.quota_wait(namespace, need, need.storage_bytes)? {
-            Some((_, why)) if create.queue == Some(0) => {
+            Some(QuotaWait { reason: why, .. }) if create.queue == Some(0) => {
                 Err(Rejection::QuotaExceeded { namespace: namespace.clone(), why })
             }
             wait => Ok(wait),
@@ -96,14 +104,14 @@ impl Draft {
         }
     }
 
-    /// The need and the reason, if a sandbox has to wait for its quota. The namespace's storage includes `own_bytes` of it
+    /// The wait of a sandbox, if its quota does not admit it yet. The namespace's storage includes `own_bytes` of it
     /// already. Fails if it can never fit, or the queue is full.
     pub(in crate::decide) fn quota_wait(
         &self,
         namespace: &Label,
         need: Need,
         own_bytes: u64,
-    ) -> Result<Option<(Need, String)>, Rejection> {
+    ) -> Result<Option<QuotaWait>, Rejection> {
         let state = self.state();
         let Some(quota) = state.quota(namespace) else { return Ok(None) };
         let usage = state.usage(namespace).without(Capacity::default(), own_bytes);
@@ -115,7 +123,9 @@ impl Draft {
                     "sandboxes of {MAX_NEEDS} different sizes wait for its quota already; try again later"
                 )
             }
-            _ => return Ok(Some((need, state.why_not_admitted(namespace, need, &usage)))),
+            _ => {
+                return Ok(Some(QuotaWait { need, reason: state.why_not_admitted(namespace, need, &usage) }));
+            }
         };
         Err(Rejection::QuotaExceeded { namespace: namespace.clone(), why })
     }
@@ -160,7 +170,7 @@ impl Draft {
 
     /// The namespaces whose warm instances keep a sandbox waiting for the quota, each with the instances that must still be
     /// terminated for it.
-    pub(in crate::decide) fn instances_in_the_way(&self) -> BTreeMap<Label, Vec<Sandbox>> {
+    pub(in crate::decide) fn instances_blocking_quota(&self) -> BTreeMap<Label, Vec<Sandbox>> {
         let state = self.state();
         let mut instances: BTreeMap<&Label, Vec<&Sandbox>> =
             state.namespaces_at_quota().map(|namespace| (namespace, Vec::new())).collect();

@@ -45,7 +45,7 @@ impl Draft {
             self.unpin_unused(cause, &sandbox, &reason);
             // It had reached the head of its queue, so it overtakes nobody.
             let template = &sandbox.spec.template;
-            let preferred = Preference::of_queued(context, template);
+            let preferred = Preference::for_queued(context, template);
             if let Some(found) = place(self.state(), &template.shape(), preferred, Some(agent)) {
                 let found = found.spec.agent_id.clone();
                 self.allocate(cause, id, found, "");
@@ -69,8 +69,8 @@ impl Draft {
     fn has_place_elsewhere(&self, sandbox: &Sandbox, agent: &AgentId, context: &dyn DecisionContext) -> bool {
         let state = self.state();
         let shape = sandbox.spec.template.shape();
-        let constraints = Constraints::of(context).for_move(state, sandbox);
-        let preferred = Preference { constraints, ..Preference::of_queued(context, &sandbox.spec.template) };
+        let constraints = Constraints::new(context).for_move(state, sandbox);
+        let preferred = Preference { constraints, ..Preference::for_queued(context, &sandbox.spec.template) };
         let found = place(state, &shape, preferred, Some(agent));
         found.is_some_and(|found| context.is_responsive(&found.spec.agent_id))
             || (can_wait(sandbox) && responsive_agent_suits(state, &shape, constraints))

@@ -5,6 +5,8 @@
 
 use std::collections::BTreeSet;
 
+use sandkeeper_vocabulary::nanos::MILLISECOND;
+
 use crate::context::DecisionContext;
 use crate::draft::{Cause, Draft};
 use crate::event::EventKind;
@@ -20,7 +22,7 @@ use crate::status::wait::Wait;
 use crate::values::ids::{AgentId, Generation, Label, Revision, SandboxId};
 
 /// How often the first queue rotates if one pass cannot check all queues, in nanoseconds.
-const HOUSEKEEPING_TURN: i64 = 100_000_000;
+const HOUSEKEEPING_TURN: i64 = 100 * MILLISECOND;
 
 /// The event that allocates a generation to `agent`. `after` is the preceding revision.
 pub(in crate::decide) fn allocated(
@@ -70,7 +72,7 @@ impl Draft {
             // A sandbox that an agent has just refused is not offered to it again until the next housekeeping.
             let refused = sandbox.status.refusals > 0 && sandbox.status.queued > since;
             let refused_by = sandbox.status.agent.as_ref().filter(|_| refused);
-            let mut preferred = Preference::of_queued(context, &sandbox.spec.template);
+            let mut preferred = Preference::for_queued(context, &sandbox.spec.template);
             // A sandbox that restarts gets back what its previous generation has just released.
             if sandbox.status.ever_ran && sandbox.status.revision > since && sandbox.status.undo().is_none() {
                 preferred.constraints = preferred.constraints.without_holds();
@@ -92,7 +94,7 @@ impl Draft {
                 continue;
             };
             let spec = &sandbox.spec.template;
-            let Some(agent) = place(self.state(), &spec.shape(), Preference::of_queued(context, spec), None)
+            let Some(agent) = place(self.state(), &spec.shape(), Preference::for_queued(context, spec), None)
             else {
                 return;
             };
@@ -118,7 +120,8 @@ impl Draft {
         if status.phase == Phase::Pending {
             let what = if status.quota_need().is_some() { "quota" } else { "capacity" };
             let reason = format!("waited too long for {what}; {}", status.reason);
-            if !self.undo_start(cause, sandbox, &reason) {
+            let is_undone = self.undo_start(cause, sandbox, &reason);
+            if !is_undone {
                 self.fail(cause, sandbox, None, None, &reason);
             }
         } else if restored.is_some_and(|restored| sandbox.created < restored.time) {
@@ -131,20 +134,23 @@ impl Draft {
     }
 
     /// Offers all agents to the waiting sandboxes, including those that were refused or exceeded a command's budget.
-    pub(in crate::decide) fn allocate_left_over(&mut self, context: &mut dyn DecisionContext) {
+    pub(in crate::decide) fn allocate_remaining(&mut self, context: &mut dyn DecisionContext) {
         let mut checks = MAX_PLACEMENT_CHECKS;
         let pools = self.state().waiting_pools();
-        let (heads, all) = pools.iter().fold((0, 0), |(heads, all), pool| {
-            let of_pool = self.state().queue_heads(pool).count();
-            (heads + of_pool, all + of_pool * self.state().ready_count(pool))
-        });
+        let mut heads = 0;
+        let mut needed_checks = 0;
+        for pool in &pools {
+            let queues = self.state().queue_heads(pool).count();
+            heads += queues;
+            needed_checks += queues * self.state().ready_count(pool);
+        }
         // If one pass cannot check all queues, rotate, because the first ones may fit nowhere.
-        let turn = if all <= checks { 0 } else { self.next_time().0 / HOUSEKEEPING_TURN };
+        let turn = if needed_checks <= checks { 0 } else { self.next_time().0 / HOUSEKEEPING_TURN };
         let passed_over = usize::try_from(turn).unwrap_or(0) % heads.max(1);
         self.allocate_waiting(&pools, passed_over, |draft, sandbox| {
             checks = checks.checked_sub(draft.state().ready_count(&sandbox.spec.template.pool))?;
             let preferred =
-                Preference::of_queued(context, &sandbox.spec.template).after(sandbox.status.refusals);
+                Preference::for_queued(context, &sandbox.spec.template).after(sandbox.status.refusals);
             place(draft.state(), &sandbox.spec.template.shape(), preferred, None)
                 .map(|agent| agent.spec.agent_id.clone())
         });
@@ -162,7 +168,9 @@ impl Draft {
         let heads: BTreeSet<_> = pools.iter().flat_map(|pool| self.state().queue_heads(pool)).collect();
         let mut heads: BTreeSet<_> = heads.into_iter().skip(passed_over).collect();
         let mut left = MAX_HOUSEKEEPING_EVENTS;
-        while let Some(head) = heads.pop_first().filter(|_| left > 0) {
+        while left > 0
+            && let Some(head) = heads.pop_first()
+        {
             let sandbox = self.state().sandbox(&head.id).expect("queued sandboxes are in the state").clone();
             // An allocation pins the volumes, which changes the key.
             let queue = self.state().queue_key(sandbox.spec.template.shape());

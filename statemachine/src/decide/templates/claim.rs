@@ -21,6 +21,15 @@ use crate::spec::shared_spec::{SharedSpec, TemplateOrigin, TemplateStart};
 use crate::state::{NamedTemplate, Readiness, Sandbox};
 use crate::version::EGRESS_NAMES_SINCE;
 
+/// How a create from a template starts.
+struct StartPlan {
+    /// The create, merged with its template.
+    merged: CreateSandbox,
+    start: TemplateStart,
+    /// The warm instance to claim.
+    instance: Option<Sandbox>,
+}
+
 impl Draft {
     pub(in crate::decide) fn create_from_template(
         &mut self,
@@ -38,23 +47,27 @@ impl Draft {
         } else {
             self.template_named(&name)?
         };
-        let (merged, start, instance) = self.plan_start(&template, create, from, context)?;
+        let StartPlan { merged, start, instance } = self.plan_start(&template, create, from, context)?;
         // Outdated instances go first, so that the new ones can accumulate. Their volumes may have other sizes.
         if start != TemplateStart::Customized
             && create.volumes.is_none()
             && let Some(outdated) = self.outdated_version(&template)
             && (foreign.is_none() || require_no_secrets(&name, &outdated.spec).is_ok())
-            && let Ok((merged, _, Some(instance))) = self.plan_start(&outdated, create, from, context)
-            && let Ok(claimed) = self.claim(cause, &instance, merged)
+            && let Ok(StartPlan { merged, instance: Some(instance), .. }) =
+                self.plan_start(&outdated, create, from, context)
         {
-            return Ok(claimed);
+            // A claim that is rejected adds no event, so the current version can still be tried.
+            let claimed = self.claim(cause, &instance, merged);
+            if claimed.is_ok() {
+                return claimed;
+            }
         }
         match instance {
             Some(instance) => self.claim(cause, &instance, merged),
             None if start == TemplateStart::Missed => {
-                self.restore_or_boot(cause, &template, &merged, context).map(|id| self.answer_created(&id))
+                self.restore_or_boot(cause, &template, &merged, context).map(|id| self.created_outcome(&id))
             }
-            None => self.make_sandbox(cause, &merged, context).map(|id| self.answer_created(&id)),
+            None => self.add_sandbox(cause, &merged, context).map(|id| self.created_outcome(&id)),
         }
     }
 
@@ -71,14 +84,14 @@ impl Draft {
         Some(outdated)
     }
 
-    /// Merges a create with its template. Also returns how it starts, and the instance to claim.
+    /// Merges a create with its template. It changes nothing.
     fn plan_start(
         &self,
         template: &NamedTemplate,
         create: &CreateSandbox,
         from: &FromTemplate,
         context: &dyn DecisionContext,
-    ) -> Result<(CreateSandbox, TemplateStart, Option<Sandbox>), Rejection> {
+    ) -> Result<StartPlan, Rejection> {
         let own = &create.spec.name.namespace;
         let mut base = create_of(&template.spec, template.name.clone());
         // A job with cases gets no default disk, and can use an instance that has one.
@@ -102,21 +115,24 @@ impl Draft {
         let is_admitted = |instance: &Sandbox| {
             template.name.namespace == *own || !self.would_wait_for_quota(&create, instance)
         };
-        let (start, instance) =
-            match can_take_on(&base, &create, self.state().cluster_version() >= EGRESS_NAMES_SINCE)
-                .then(|| self.ready_instance(template, &create.spec, context).filter(is_admitted))
-            {
-                Some(Some(instance)) => (TemplateStart::Claimed, Some(instance)),
-                Some(None) if self.pool_has_network(template, &create.spec) => (TemplateStart::Missed, None),
-                _ => (TemplateStart::Customized, None),
-            };
+        let can_claim = can_take_on(&base, &create, self.state().cluster_version() >= EGRESS_NAMES_SINCE);
+        let instance = if can_claim {
+            self.ready_instance(template, &create.spec, context).filter(is_admitted)
+        } else {
+            None
+        };
+        let start = match instance {
+            Some(_) => TemplateStart::Claimed,
+            None if can_claim && self.pool_has_network(template, &create.spec) => TemplateStart::Missed,
+            None => TemplateStart::Customized,
+        };
         create.spec.template_mut().origin = Some(TemplateOrigin {
             name: from.name.clone(),
             namespace: from.namespace.clone().filter(|namespace| namespace != own),
             version: template.version,
             start,
         });
-        Ok((create, start, instance))
+        Ok(StartPlan { merged: create, start, instance })
     }
 
     /// A template for a sandbox of another namespace. A gateway needs no sharing, since it may act in every namespace.
@@ -219,6 +235,6 @@ impl Draft {
             EventKind::SandboxClaimed(Box::new(claim)),
             reason,
         );
-        Ok(self.answer_about(instance, self.state().revision()))
+        Ok(self.sandbox_outcome(instance, self.state().revision()))
     }
 }

@@ -1,6 +1,8 @@
 //! Golden memory snapshots. A template whose sandboxes can be saved starts one instance and saves it. Its other sandboxes
 //! are forks of that instance, which is never resumed.
 
+use sandkeeper_vocabulary::nanos::MINUTE;
+
 use crate::command::CreateSandbox;
 use crate::context::DecisionContext;
 use crate::decide::volumes::MachineCopy;
@@ -10,7 +12,7 @@ use crate::state::NamedTemplate;
 use crate::values::ids::SandboxId;
 
 /// How long a pool waits for its snapshot before it boots instances, in nanoseconds.
-const POOL_WAIT: i64 = 120_000_000_000;
+const POOL_WAIT: i64 = 2 * MINUTE;
 
 impl Draft {
     /// Creates a sandbox from its template's memory snapshot. It boots instead if there is no snapshot, or no capacity on
@@ -27,8 +29,10 @@ impl Draft {
             state.golden_instance(template).filter(|golden| state.is_saved_in_store(golden)).cloned()
         {
             self.require_free_name(&create.spec.name)?;
+            // An attempt that is rolled back must not use up the record of the request, which the boot below needs.
             let mut own_cause = cause.clone();
             let mut restore = create.clone();
+            // It boots rather than wait for one of the agents that can restore it.
             if !self.would_wait_for_quota(create, &golden) {
                 restore.wait = None;
                 restore.queue = None;
@@ -41,14 +45,14 @@ impl Draft {
                     MachineCopy::Memory,
                     context,
                 )?;
-                draft.make_with_mounts(&mut own_cause, &restore, mounts, context)
+                draft.add_with_mounts(&mut own_cause, &restore, mounts, context)
             });
             if !matches!(restored, Err(Rejection::NoCapacity(_))) {
                 *cause = own_cause;
                 return restored;
             }
         }
-        self.make_sandbox(cause, create, context)
+        self.add_sandbox(cause, create, context)
     }
 
     /// Whether a pool should not be filled yet, because its memory snapshot is being built.

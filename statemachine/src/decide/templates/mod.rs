@@ -12,6 +12,7 @@ use smol_str::SmolStr;
 use uuid::Uuid;
 
 pub(super) use self::pools::Budget;
+use super::create::command_size::check_command_version;
 use crate::command::{CreateSandbox, Expiry};
 use crate::context::DecisionContext;
 use crate::decide::Outcome;
@@ -50,33 +51,30 @@ impl Draft {
                         actual: old.revision,
                     });
                 }
+                // An update that sets nothing is how a caller ends a rollout.
                 if spec.is_none() && warm_min.or(*warm_max).is_none() {
                     self.end_rollout(cause, name);
                 }
                 let min = warm_min.unwrap_or(old.warm.min);
                 let warm = check_range(WarmRange { min, max: warm_max.unwrap_or(old.warm.max.max(min)) })?;
-                let spec =
-                    spec.clone().map(|spec| with_kept_secrets(spec, &old, keep_secrets)).transpose()?;
-                let spec = spec.map(|spec| with_kept_isolation(spec, &old));
-                let spec = spec.map(|spec| self.checked_spec(name, spec, context)).transpose()?;
-                if spec.is_none() && (warm.min > old.warm.min || warm.max > old.warm.max) {
-                    // More instances need the grants that their create would.
-                    self.confine(&mut create_of(&old.spec, name.clone()).spec)?;
+                let new_spec = if let Some(requested) = spec {
+                    self.updated_spec(&old, requested, keep_secrets, context)?
+                } else {
+                    if warm.min > old.warm.min || warm.max > old.warm.max {
+                        // More instances need the grants that their create would.
+                        self.confine(&mut create_of(&old.spec, name.clone()).spec)?;
+                    }
+                    None
+                };
+                if new_spec.is_none() && warm == old.warm {
+                    return Ok(self.template_outcome(name));
                 }
-                let spec = spec.filter(|spec| *spec != old.spec);
-                if let Some(spec) = &spec {
-                    old.shared.map_or(Ok(()), |()| require_no_secrets(name, spec))?;
-                    self.check_template_share(&name.namespace, std::slice::from_ref(&name.name), spec)?;
-                }
-                if spec.is_none() && warm == old.warm {
-                    return Ok(self.answer_template(name));
-                }
-                TemplateChange::Updated { spec, warm }
+                TemplateChange::Updated { spec: new_spec, warm }
             }
             TemplateAction::Share(shared) => {
                 let template = self.template_named(name)?;
                 if template.shared.is_some() == *shared {
-                    return Ok(self.answer_template(name));
+                    return Ok(self.template_outcome(name));
                 }
                 if *shared {
                     require_no_secrets(name, &template.spec)?;
@@ -86,7 +84,28 @@ impl Draft {
             TemplateAction::Delete => self.template_named(name).map(|_| TemplateChange::Deleted)?,
         };
         self.change_template(cause, name, change);
-        Ok(self.answer_template(name))
+        Ok(self.template_outcome(name))
+    }
+
+    /// The specification that an update records. None: the template has it already.
+    fn updated_spec(
+        &mut self,
+        old: &NamedTemplate,
+        requested: &TemplateSpec,
+        keep_secrets: &[SmolStr],
+        context: &mut dyn DecisionContext,
+    ) -> Result<Option<Arc<TemplateSpec>>, Rejection> {
+        let name = &old.name;
+        let with_secrets = with_kept_secrets(requested.clone(), old, keep_secrets)?;
+        let spec = self.checked_spec(name, with_kept_isolation(with_secrets, old), context)?;
+        if spec == old.spec {
+            return Ok(None);
+        }
+        if old.shared.is_some() {
+            require_no_secrets(name, &spec)?;
+        }
+        self.check_template_share(&name.namespace, std::slice::from_ref(&name.name), &spec)?;
+        Ok(Some(spec))
     }
 
     /// Creates or updates a template whose specification has passed [`Self::checked_spec`]. An update keeps the secret
@@ -147,7 +166,7 @@ impl Draft {
     }
 
     /// The template as it is now, or [`Outcome::Done`] if it no longer exists.
-    pub(super) fn answer_template(&self, name: &TemplateName) -> Outcome {
+    pub(super) fn template_outcome(&self, name: &TemplateName) -> Outcome {
         self.state().template(name).map_or(Outcome::Done, |template| Outcome::Template {
             pool: Box::new(self.state().pool_status(template, self.next_time())),
             template: Box::new(template.clone()),
@@ -200,10 +219,7 @@ impl Draft {
     ) -> Result<Arc<TemplateSpec>, Rejection> {
         let create = create_of(&spec, name.clone());
         check_create(&create).map_err(Rejection::Invalid)?;
-        super::create::command_size::check_command_version(
-            &create.spec.template,
-            self.state().cluster_version(),
-        )?;
+        check_command_version(&create.spec.template, self.state().cluster_version())?;
         let mut resolved = self.state().resolve_runtime_class(&create.spec, &create.labels)?;
         resolved.bind_host_mounts();
         self.confine(&mut resolved)?;
@@ -219,10 +235,8 @@ impl Draft {
         }
         self.resolve_image_mounts(&mut resolved, old.map_or(&[], |old| old.options().image_mounts()))?;
         if let Some(volumes) = &create.volumes {
-            // A trial that is always undone.
-            let trial: Result<(), _> = self
-                .attempt(|draft| Err(draft.prepare_mounts(&Cause::leader(), &resolved, volumes, context)));
-            trial.or_else(|mounts| mounts.map(drop))?;
+            // Volumes that no instance could get reject the template now.
+            self.dry_run(|draft| draft.prepare_mounts(&Cause::leader(), &resolved, volumes, context))?;
         }
         spec.instance.template = resolved.template;
         Ok(Arc::new(spec))
@@ -286,6 +300,7 @@ fn with_kept_isolation(mut spec: TemplateSpec, old: &NamedTemplate) -> TemplateS
     spec
 }
 
+/// Adds the secret variables of `old` that `keep` names, unless `spec` sets them itself.
 fn with_kept_secrets(
     mut spec: TemplateSpec,
     old: &NamedTemplate,

@@ -22,7 +22,7 @@ pub(super) fn merged(base: &CreateSandbox, create: &CreateSandbox, from: &FromTe
         mode: base.spec.mode,
         request_id: create.spec.request_id.clone(),
         lifecycle: Lifecycle {
-            readiness: or(&own.readiness, &inherited.readiness),
+            readiness: own_or(&own.readiness, &inherited.readiness),
             start_timeout: own.start_timeout.or(inherited.start_timeout),
             termination_grace: own.termination_grace.or(inherited.termination_grace),
         },
@@ -34,7 +34,7 @@ pub(super) fn merged(base: &CreateSandbox, create: &CreateSandbox, from: &FromTe
             home: merged_volume(own.home.as_ref(), inherited.home.as_ref()),
             disk: merged_volume(own.disk.as_ref(), inherited.disk.as_ref()),
         })),
-        (own, inherited) => or(own, inherited),
+        (own, inherited) => own_or(own, inherited),
     };
     CreateSandbox {
         spec,
@@ -76,7 +76,7 @@ pub(super) fn can_take_on(base: &CreateSandbox, merged: &CreateSandbox, other_eg
     };
     // A job's command gets the environment that its sandbox was started with.
     let variables = |template: &SharedSpec| (template.envs.clone(), template.secrets.clone());
-    (merged.spec.template.job.is_none() || variables(&base.spec.template) == variables(&merged.spec.template))
+    (!merged.spec.template.is_job() || variables(&base.spec.template) == variables(&merged.spec.template))
         && base.volumes == merged.volumes
         && base.spec.lifecycle == merged.spec.lifecycle
         && base.spec.read_only_root == merged.spec.read_only_root
@@ -88,7 +88,7 @@ fn merged_template(base: &SharedSpec, own: &SharedSpec, from: &FromTemplate) -> 
     let SharedSpec { envs, secrets, .. } = variables.applied_to(base);
     let mut options = own.options().over(base.options());
     // A job may have to wait in its sandbox for the leader.
-    if own.job.is_some() {
+    if own.is_job() {
         options.idle = None;
         options.on_expiry = own.options().on_expiry;
         options.keep_files = None;
@@ -98,19 +98,19 @@ fn merged_template(base: &SharedSpec, own: &SharedSpec, from: &FromTemplate) -> 
     // Host ports belong to the exposed ports beside them, and arguments to their command.
     let with_ports = if own.ports.is_empty() { base } else { own };
     SharedSpec {
-        image: or(&own.image, &base.image),
-        command: or(&own.command, &base.command),
-        args: if own.command.is_empty() { or(&own.args, &base.args) } else { own.args.clone() },
+        image: own_or(&own.image, &base.image),
+        command: own_or(&own.command, &base.command),
+        args: if own.command.is_empty() { own_or(&own.args, &base.args) } else { own.args.clone() },
         envs,
-        working_dir: or(&own.working_dir, &base.working_dir),
+        working_dir: own_or(&own.working_dir, &base.working_dir),
         ports: with_ports.ports.clone(),
         network: Network { mode, host_ports: with_ports.network.host_ports.clone() },
         resources: Resources {
-            cpu_millis: or(&own.resources.cpu_millis, &base.resources.cpu_millis),
-            memory_bytes: or(&own.resources.memory_bytes, &base.resources.memory_bytes),
+            cpu_millis: own_or(&own.resources.cpu_millis, &base.resources.cpu_millis),
+            memory_bytes: own_or(&own.resources.memory_bytes, &base.resources.memory_bytes),
         },
         pool: if from.sets_pool { own } else { base }.pool.clone(),
-        runtime_class: or(&own.runtime_class, &base.runtime_class),
+        runtime_class: own_or(&own.runtime_class, &base.runtime_class),
         volumes: None,
         isolation: base.isolation,
         secrets,
@@ -132,16 +132,17 @@ fn merged_template(base: &SharedSpec, own: &SharedSpec, from: &FromTemplate) -> 
 fn merged_volume(own: Option<&OwnedVolume>, inherited: Option<&OwnedVolume>) -> Option<OwnedVolume> {
     let both = own.zip(inherited).map(|(own, inherited)| OwnedVolume {
         size_bytes: own.size_bytes.or(inherited.size_bytes),
-        from: or(&own.from, &inherited.from),
+        from: own_or(&own.from, &inherited.from),
     });
     both.or_else(|| own.or(inherited).cloned())
 }
 
 /// `own`, unless it is the default.
-fn or<T: Clone + Default + PartialEq>(own: &T, inherited: &T) -> T {
+fn own_or<T: Clone + Default + PartialEq>(own: &T, inherited: &T) -> T {
     if *own == T::default() { inherited } else { own }.clone()
 }
 
+/// The pairs of both maps. Those of `own` win.
 fn overlaid(base: &TextMap, own: &TextMap) -> TextMap {
     base.iter().filter(|(key, _)| own.get(key).is_none()).chain(own.iter()).collect()
 }

@@ -2,6 +2,8 @@
 
 use std::collections::BTreeSet;
 
+use sandkeeper_vocabulary::nanos::SECOND;
+
 use super::create_of;
 use crate::context::DecisionContext;
 use crate::draft::{Cause, Draft};
@@ -13,11 +15,10 @@ use crate::rejection::Rejection;
 use crate::spec::FailurePolicy;
 use crate::spec::named_template::{Backoff, Blocked, TemplateChange, TemplateName};
 use crate::spec::shared_spec::{TemplateOrigin, TemplateStart};
-use crate::state::{NamedTemplate, Phase, Readiness, Sandbox};
+use crate::state::{NamedTemplate, Phase, PoolSize, Readiness, Sandbox};
 use crate::values::ids::{Label, SandboxName};
 use crate::values::text_map::Labels;
 
-const SECOND: i64 = 1_000_000_000;
 /// The most instances of one template that start at the same time.
 const MAX_STARTING: u32 = 32;
 /// The start timeout of an instance whose template has none. It turns a probe that never passes into a failure.
@@ -25,22 +26,23 @@ pub(super) const DEFAULT_START_TIMEOUT: i64 = 600 * SECOND;
 /// The back-off doubles from one second up to this.
 const MAX_BACKOFF: i64 = 300 * SECOND;
 /// Failures are no longer consecutive if this much time has passed since the last back-off.
-const FAILURES_FORGOTTEN: i64 = 900 * SECOND;
+const FAILURE_SERIES_TIMEOUT: i64 = 900 * SECOND;
 /// The failure of an instance that has run this long begins a new series.
-const HEALTHY: i64 = 60 * SECOND;
+const HEALTHY_UPTIME: i64 = 60 * SECOND;
 /// How often the starting point rotates among templates or waiting sandboxes, in case one pass cannot reach all.
-const TURN: i64 = SECOND / 10;
+const ROTATION_PERIOD: i64 = SECOND / 10;
 
 /// The remaining budget of one housekeeping command.
 pub(in crate::decide) struct Budget {
     max_events: usize,
     max_bytes: usize,
+    /// How many more pairs of a shape and an agent may be checked.
     checks: usize,
 }
 
 impl Budget {
     /// For a command that begins with the draft as it is now.
-    pub(in crate::decide) fn of(draft: &Draft) -> Self {
+    pub(in crate::decide) fn for_draft(draft: &Draft) -> Self {
         Self {
             max_events: draft.len() + MAX_HOUSEKEEPING_EVENTS,
             max_bytes: draft.encoded_bytes() + MAX_ADOPTION_BYTES / 2,
@@ -76,11 +78,12 @@ impl Draft {
         mut contested: BTreeSet<Label>,
         context: &mut dyn DecisionContext,
     ) {
+        // Until a restore is confirmed, agents may run sandboxes that the state does not have.
         if self.state().unconfirmed_restore().is_some() {
             return;
         }
-        contested.append(&mut self.give_way_to_waiting(&budget, Constraints::of(context)));
-        let in_the_way = self.instances_in_the_way();
+        contested.append(&mut self.give_way_to_waiting(&budget, Constraints::new(context)));
+        let in_the_way = self.instances_blocking_quota();
         for instance in in_the_way.values().flatten() {
             if !budget.is_spent(self) {
                 self.discard(instance, "another sandbox needs its quota");
@@ -89,12 +92,12 @@ impl Draft {
         let state = self.state();
         let now = self.next_time();
         let is_off_target = |template: &&NamedTemplate| {
-            let (ready, starting) = state.pool_size(template);
+            let PoolSize { ready, starting } = state.pool_size(template);
             ready + starting != template.target(now) || state.lacks_golden_instance(template)
         };
         let due = state.active_templates().into_iter().filter(is_off_target);
         let due = due.map(|template| template.name.clone()).collect();
-        for name in self.in_turn(due) {
+        for name in self.rotated(due) {
             let Some(template) = self.state().template(&name).cloned() else { continue };
             self.shrink(&template, &budget);
             if !contested.contains(&template.spec.instance.template.pool)
@@ -121,7 +124,7 @@ impl Draft {
         let shapes = heads.map(|head| head.spec.template.shape()).collect();
         let cost = state.warm_allocation_count();
         let mut checks = budget.checks;
-        for shape in self.in_turn(shapes) {
+        for shape in self.rotated(shapes) {
             if checks == 0 || budget.is_spent(self) {
                 break;
             }
@@ -155,7 +158,7 @@ impl Draft {
     }
 
     /// Replaces a warm instance that fails its readiness probe. One that was claimed meanwhile is left alone.
-    pub(in crate::decide) fn hear_not_ready(&mut self, instance: &Sandbox, reason: &str) {
+    pub(in crate::decide) fn handle_not_ready(&mut self, instance: &Sandbox, reason: &str) {
         if instance.spec.template.is_warm() && instance.status.phase == Phase::Running {
             let reason = bounded(format!("it is no longer ready: {reason}"), MAX_REASON_BYTES);
             self.discard(instance, &reason);
@@ -172,7 +175,7 @@ impl Draft {
 
     fn shrink(&mut self, template: &NamedTemplate, budget: &Budget) {
         let state = self.state();
-        let (ready, starting) = self.state().pool_size(template);
+        let PoolSize { ready, starting } = self.state().pool_size(template);
         let excess = (ready + starting).saturating_sub(template.target(self.next_time())) as usize;
         let instances =
             state.instances(template, Readiness::Starting).chain(state.instances(template, Readiness::Ready));
@@ -185,17 +188,16 @@ impl Draft {
 
     fn fill(&mut self, template: &NamedTemplate, budget: &mut Budget, context: &mut dyn DecisionContext) {
         let now = self.next_time();
-        let (ready, starting) = self.state().pool_size(template);
+        let PoolSize { ready, starting } = self.state().pool_size(template);
         let at_once = match recent_backoff(template, self) {
             Some(backoff) if now < backoff.until => return,
             // After a failure, each instance that becomes ready allows one more.
             Some(_) => MAX_STARTING.min(ready + 1),
             None => MAX_STARTING,
         };
-        if self.state().lacks_golden_instance(template)
-            && !budget.is_spent(self)
-            && budget.checks > 0
-            && let Err(rejection) = self.start_instance(template, TemplateStart::Golden, context)
+        let starts_golden =
+            self.state().lacks_golden_instance(template) && !budget.is_spent(self) && budget.checks > 0;
+        if starts_golden && let Err(rejection) = self.start_instance(template, TemplateStart::Golden, context)
         {
             budget.checks = budget.checks.saturating_sub(self.state().agent_count());
             self.record_blocked(&template.name, &rejection);
@@ -216,7 +218,7 @@ impl Draft {
                     return self.record_failure(template, false, reason);
                 }
                 if self.state().outdated_instances(template).next().is_some() {
-                    return self.make_room(template, budget);
+                    return self.discard_half_of_outdated(template, budget);
                 }
                 return self.record_blocked(&template.name, &rejection);
             }
@@ -225,7 +227,7 @@ impl Draft {
 
     /// Terminates half of the outdated instances, when a new one cannot start beside them. The
     /// others serve claims until the replacements of those are ready.
-    fn make_room(&mut self, template: &NamedTemplate, budget: &Budget) {
+    fn discard_half_of_outdated(&mut self, template: &NamedTemplate, budget: &Budget) {
         let state = self.state();
         let is_leaving = |instance: &Sandbox| {
             let origin = instance.spec.template.origin.as_ref();
@@ -234,7 +236,7 @@ impl Draft {
         };
         let agents = state.agents_with_instances().filter(|agent| agent.schedulable());
         if agents.flat_map(|agent| state.instances_on(agent)).any(is_leaving)
-            || state.pool_size(template).1 > 0
+            || state.pool_size(template).starting > 0
         {
             return;
         }
@@ -297,7 +299,7 @@ impl Draft {
         };
         let template = template.clone();
         let now = self.next_time();
-        let was_healthy = failed.status.running_since.is_some_and(|since| since.plus(HEALTHY) <= now);
+        let was_healthy = failed.status.running_since.is_some_and(|since| since.plus(HEALTHY_UPTIME) <= now);
         let what = if failed.status.ever_ran { "stopped running" } else { "failed" };
         self.record_failure(&template, was_healthy, format!("a warm instance {what}: {reason}"));
     }
@@ -320,15 +322,16 @@ impl Draft {
     }
 
     /// Rotates a list by the time, so that a spent budget does not always hit the same items.
-    pub(in crate::decide) fn in_turn<T>(&self, mut items: Vec<T>) -> Vec<T> {
-        let turn = usize::try_from(self.next_time().0 / TURN).unwrap_or(0).checked_rem(items.len());
+    pub(in crate::decide) fn rotated<T>(&self, mut items: Vec<T>) -> Vec<T> {
+        let turn =
+            usize::try_from(self.next_time().0 / ROTATION_PERIOD).unwrap_or(0).checked_rem(items.len());
         items.rotate_left(turn.unwrap_or(0));
         items
     }
 }
 
 fn recent_backoff<'a>(template: &'a NamedTemplate, draft: &Draft) -> Option<&'a Backoff> {
-    template.backoff.as_ref().filter(|backoff| draft.next_time() < backoff.until.plus(FAILURES_FORGOTTEN))
+    template.backoff.as_ref().filter(|backoff| draft.next_time() < backoff.until.plus(FAILURE_SERIES_TIMEOUT))
 }
 
 /// Whether an instance could start if others gave up their capacity or their quota.

@@ -24,7 +24,7 @@ impl Draft {
             return Ok(());
         }
         let state = self.state();
-        let (stored, stored_bytes) = state.templates_in(namespace);
+        let stored = state.template_count_in(namespace);
         let mut sizes = BTreeMap::new();
         // Returns how many templates and bytes these names add to those seen so far.
         let mut add = |names: &[Label], spec: &TemplateSpec| {
@@ -40,13 +40,13 @@ impl Draft {
             })
         };
         let mut count = stored;
-        let mut bytes = stored_bytes;
+        let mut bytes = state.template_bytes_in(namespace);
         let builds = state.build_sandboxes().filter_map(|sandbox| state.build_in(&sandbox.id));
         for (_, build) in builds.filter(|(owner, _)| owner == namespace) {
             let Some(spec) = build.input().and_then(|input| input.template.as_ref()) else { continue };
             let (new, more) = add(&build.templates, spec);
-            count = count + new;
-            bytes = bytes + more;
+            count += new;
+            bytes += more;
         }
         let (new, more) = add(names, spec);
         let share = if new > 0 && count + new > MAX_TEMPLATES_OF_NAMESPACE {

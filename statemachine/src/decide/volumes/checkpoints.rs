@@ -1,6 +1,6 @@
 //! Requesting and recording checkpoints.
 
-use super::repairs::require_whole;
+use super::repairs::require_undamaged;
 use crate::context::DecisionContext;
 use crate::decide::Outcome;
 use crate::draft::{Cause, Draft};
@@ -29,7 +29,7 @@ impl Draft {
             }
             self.change_volume(cause, &volume, VolumeEvent::CheckpointRequested, "");
         }
-        Ok(self.answer_volume(&volume.id))
+        Ok(self.volume_outcome(&volume.id))
     }
 
     pub(super) fn record_offer(
@@ -72,7 +72,7 @@ impl Draft {
     /// The data for a snapshot or fork. None: the volume is empty.
     pub(super) fn head_to_copy(&self, volume: &Volume) -> Result<Option<Checkpoint>, Rejection> {
         self.require_store()?;
-        require_whole(&format!("volume {}", volume.name), volume.damage.as_ref())?;
+        require_undamaged(&format!("volume {}", volume.name), volume.damage.as_ref())?;
         if volume.head.is_none() && volume.pin.as_ref().is_some_and(|pin| pin.used) {
             return Err(Rejection::FailedPrecondition(format!(
                 "volume {} has no checkpoint yet; make one with `sandkeeper volume checkpoint {}`",

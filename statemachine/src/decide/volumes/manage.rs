@@ -1,6 +1,6 @@
 //! Creating, resizing and deleting volumes.
 
-use super::repairs::require_whole;
+use super::repairs::require_undamaged;
 use crate::access::Amounts;
 use crate::context::DecisionContext;
 use crate::decide::Outcome;
@@ -34,7 +34,7 @@ impl Draft {
         }
         let created = self.new_volume(&name.namespace, "size_bytes", size_bytes, from)?;
         let id = self.push_new_volume(cause, name.clone(), created, String::new(), context)?;
-        Ok(self.answer_volume(&id))
+        Ok(self.volume_outcome(&id))
     }
 
     /// The event that creates an empty volume, or one from a snapshot of `namespace`. `size_field` names the size in errors.
@@ -45,8 +45,10 @@ impl Draft {
         size_bytes: Option<u64>,
         from: Option<&Label>,
     ) -> Result<VolumeEvent, Rejection> {
-        let size_bytes =
-            size_bytes.map(check_size).transpose().map_err(|why| Rejection::invalid(size_field, why))?;
+        let size_bytes = size_bytes
+            .map(check_size)
+            .transpose()
+            .map_err(|why| Rejection::invalid(size_field, why.to_string()))?;
         let Some(from) = from else {
             let size_bytes = size_bytes.unwrap_or(DEFAULT_VOLUME_BYTES);
             return Ok(VolumeEvent::Created { size_bytes, snapshot: None, head: None, cached_on: None });
@@ -59,16 +61,16 @@ impl Draft {
                 snapshot.name
             )));
         }
-        require_whole(&format!("snapshot {}", snapshot.name), snapshot.damage.as_ref())?;
-        let least = snapshot.origin.size_bytes;
-        if size_bytes.is_some_and(|size| size < least) {
-            let text = format!("must be at least {}, the size of snapshot {from}", format_size(least));
+        require_undamaged(&format!("snapshot {}", snapshot.name), snapshot.damage.as_ref())?;
+        let min_bytes = snapshot.origin.size_bytes;
+        if size_bytes.is_some_and(|size| size < min_bytes) {
+            let text = format!("must be at least {}, the size of snapshot {from}", format_size(min_bytes));
             return Err(Rejection::invalid(size_field, text));
         }
         // Every agent has a ready snapshot, and none has an empty one.
         let on_one_agent = snapshot.ready == 0 && snapshot.checkpoint.is_some();
         Ok(VolumeEvent::Created {
-            size_bytes: size_bytes.unwrap_or(least),
+            size_bytes: size_bytes.unwrap_or(min_bytes),
             snapshot: Some((snapshot.id, from.clone())),
             head: snapshot.checkpoint,
             cached_on: snapshot.origin.agent.filter(|_| on_one_agent),
@@ -152,7 +154,8 @@ impl Draft {
         name: &VolumeName,
         size_bytes: u64,
     ) -> Result<Outcome, Rejection> {
-        let size_bytes = check_size(size_bytes).map_err(|why| Rejection::invalid("size_bytes", why))?;
+        let size_bytes =
+            check_size(size_bytes).map_err(|why| Rejection::invalid("size_bytes", why.to_string()))?;
         let volume = self.volume_named(name)?;
         let Some(growth) = size_bytes.checked_sub(volume.size_bytes) else {
             let old = format_size(volume.size_bytes);
@@ -161,7 +164,7 @@ impl Draft {
             return Err(Rejection::invalid("size_bytes", text));
         };
         if growth == 0 {
-            return Ok(self.answer_volume(&volume.id));
+            return Ok(self.volume_outcome(&volume.id));
         }
         let disk_bytes = (name.kind == VolumeKind::Disk).then_some(size_bytes);
         self.check_ceilings(&name.namespace, Amounts { disk_bytes, ..Amounts::default() })?;
@@ -175,6 +178,7 @@ impl Draft {
             );
             return Err(Self::in_use(&volume, &holder, advice));
         }
+        // Placement checks the disk space for an unpinned volume when it is next attached.
         if let Some(agent) = volume.pinned_to().and_then(|agent| self.state().agent(agent))
             && self.state().disk_of(agent).free < growth
         {
@@ -186,6 +190,6 @@ impl Draft {
             )));
         }
         self.change_volume(cause, &volume, VolumeEvent::Resized { size_bytes }, "");
-        Ok(self.answer_volume(&volume.id))
+        Ok(self.volume_outcome(&volume.id))
     }
 }

@@ -73,7 +73,7 @@ impl Draft {
     }
 
     /// The volume as it is now, or [`Outcome::Done`] if it no longer exists.
-    pub(super) fn answer_volume(&self, id: &VolumeId) -> Outcome {
+    pub(super) fn volume_outcome(&self, id: &VolumeId) -> Outcome {
         self.state().volume(id).map_or(Outcome::Done, |volume| Outcome::Volume(Box::new(volume.clone())))
     }
 

@@ -62,9 +62,9 @@ impl Draft {
         }
         let is_vm = self.state().runs_as_vm(&spec.template);
         if !is_vm {
-            self.require_unmarked(&mounts)?;
+            self.require_not_vm_written(&mounts)?;
         }
-        if is_vm || spec.template.options().save_memory.is_some() {
+        if is_vm || spec.template.options().saves_memory() {
             let size_bytes =
                 machine_volume_bytes(spec.template.resources.memory_bytes, requests.disk.is_some(), is_vm)
                     .map_err(|why| Rejection::invalid("resources.memory_bytes", why))?;
@@ -78,7 +78,7 @@ impl Draft {
     }
 
     /// Fails if the host must not mount one of these volumes.
-    fn require_unmarked(&self, mounts: &[Mount]) -> Result<(), Rejection> {
+    fn require_not_vm_written(&self, mounts: &[Mount]) -> Result<(), Rejection> {
         let mut volumes = mounts.iter().filter_map(|mount| self.state().volume(&mount.volume));
         let Some(volume) = volumes.find(|volume| volume.vm_written.is_some()) else { return Ok(()) };
         let what = match &volume.snapshot {
@@ -106,6 +106,7 @@ impl Draft {
             && self.state().volume_with_root(source).is_some_and(|volume| !volume.is_ahead_of_store());
         let mut mounts = Vec::new();
         for volume in self.state().volumes_of(source).cloned().collect::<Vec<_>>() {
+            // The copy always gets a machine volume if its source has one, but it may be empty.
             let is_copied = with_memory || with_root || volume.name.kind != VolumeKind::Machine;
             let head = if is_copied { self.head_to_copy(&volume)? } else { None };
             let cached_on = volume.cached_on.filter(|_| is_copied);
@@ -171,7 +172,7 @@ fn check_requests(spec: &SandboxSpec, requests: &VolumeRequests) -> Result<Vec<S
                 violated("path", format!("{path} conflicts with the home at {HOME_PATH}"));
             }
             Ok(path) => paths.push(path),
-            Err(why) => violated("path", why),
+            Err(why) => violated("path", why.to_string()),
         }
     }
     if let Some(disk) = &requests.disk {

@@ -21,7 +21,7 @@ impl Draft {
             self.break_pin(cause, &volume, "unpinned by the caller");
             self.place_holder(&volume, context);
         }
-        Ok(self.answer_volume(&volume.id))
+        Ok(self.volume_outcome(&volume.id))
     }
 
     /// Fails the generation that uses an unusable copy. Once that is gone, the volume gives up a stale copy.

@@ -14,7 +14,7 @@ use crate::volume::{Checkpoint, CheckpointChange, Damage, SnapshotEvent, VolumeE
 const MAX_CHANGES: usize = 64;
 
 /// Fails if the checkpoint of `what` cannot be restored.
-pub(super) fn require_whole(what: &str, damage: Option<&Damage>) -> Result<(), Rejection> {
+pub(super) fn require_undamaged(what: &str, damage: Option<&Damage>) -> Result<(), Rejection> {
     damage.map_or(Ok(()), |damage| {
         Err(Rejection::FailedPrecondition(format!(
             "the checkpoint of {what} is damaged: {}; an agent that has the data repairs it, so try again, or ask an \
@@ -121,7 +121,8 @@ impl Draft {
             if let Some(name) = snapshot {
                 self.push_snapshot(
                     cause,
-                    (id, &name),
+                    id,
+                    &name,
                     None,
                     SnapshotEvent::CheckpointChanged(change),
                     reason.to_owned(),

@@ -1,6 +1,6 @@
 //! Giving a volume the data of one of its snapshots.
 
-use super::repairs::require_whole;
+use super::repairs::require_undamaged;
 use crate::decide::Outcome;
 use crate::draft::{Cause, Draft};
 use crate::rejection::Rejection;
@@ -18,7 +18,7 @@ impl Draft {
         let snapshot =
             self.snapshot_named(&SnapshotName { namespace: name.namespace.clone(), name: snapshot.clone() })?;
         self.require_detached(&volume)?;
-        require_whole(&format!("snapshot {}", snapshot.name), snapshot.damage.as_ref())?;
+        require_undamaged(&format!("snapshot {}", snapshot.name), snapshot.damage.as_ref())?;
         let refuse = |why: String| {
             Err(Rejection::FailedPrecondition(format!(
                 "cannot revert volume {name} to {}: {why}",
@@ -40,6 +40,7 @@ impl Draft {
                 name.short()
             ));
         }
+        // The host could mount this volume, and must never mount what a guest has written.
         if data.vm_written.is_some() && volume.vm_written.is_none() {
             return refuse(
                 "only virtual machines can use the snapshot; use `sandkeeper volume create --from`"
@@ -65,6 +66,6 @@ impl Draft {
         if let Some(holder) = self.holder_of(&volume) {
             self.invalidate_memory(cause, &holder, &format!("volume {} was reverted", name.short()));
         }
-        Ok(self.answer_volume(&volume.id))
+        Ok(self.volume_outcome(&volume.id))
     }
 }

@@ -32,7 +32,7 @@ impl Draft {
             let reason =
                 format!("agent {agent} has a copy of volume {} with unsaved data", copy.name.short());
             let event = SnapshotEvent::Created { origin, checkpoint: None, ready: 0 };
-            self.push_snapshot(cause, (copy.id, &name), Some(agent), event, reason);
+            self.push_snapshot(cause, copy.id, &name, Some(agent), event, reason);
         }
         Outcome::Done
     }
@@ -54,6 +54,7 @@ impl Draft {
         {
             let vm_written =
                 checkpoint.vm_written.or_else(|| self.state().volume(&origin.volume)?.vm_written);
+            // The agent's clock may be ahead.
             let checkpoint = Checkpoint {
                 time: self.state().timeline().cluster_time(checkpoint.time).min(self.next_time()),
                 vm_written,
@@ -61,7 +62,8 @@ impl Draft {
             };
             self.push_snapshot(
                 cause,
-                (*copy, &name),
+                *copy,
+                &name,
                 Some(agent),
                 SnapshotEvent::Salvaged(checkpoint),
                 String::new(),
@@ -108,7 +110,8 @@ impl Draft {
         let checkpoint = Some(Checkpoint { time, ..checkpoint.clone() });
         self.push_snapshot(
             cause,
-            (id, &name),
+            id,
+            &name,
             None,
             SnapshotEvent::Created { origin, checkpoint, ready: 0 },
             reason,
@@ -117,10 +120,13 @@ impl Draft {
     }
 
     /// Says which volumes of a sandbox that is about to run have older files than it, or a predecessor, has written.
-    pub(in crate::decide) fn older_files(&self, sandbox: &Sandbox) -> String {
+    pub(in crate::decide) fn describe_older_files(&self, sandbox: &Sandbox) -> String {
         let state = self.state();
         let note = |volume: &Volume| {
-            volume.pin.as_ref().filter(|pin| !pin.used && volume.name.kind != VolumeKind::Machine)?;
+            let is_first_use = volume.pin.as_ref().is_some_and(|pin| !pin.used);
+            if !is_first_use || volume.name.kind == VolumeKind::Machine {
+                return None;
+            }
             let is_salvaged =
                 |head: &Checkpoint| state.references_to(&head.name).any(|found| found.is_salvage);
             let why = match state.newer_salvage(volume) {

@@ -23,7 +23,8 @@ impl Draft {
     pub(super) fn push_snapshot(
         &mut self,
         cause: &mut Cause,
-        (id, name): (Uuid, &SnapshotName),
+        id: Uuid,
+        name: &SnapshotName,
         agent: Option<&AgentId>,
         event: SnapshotEvent,
         reason: String,
@@ -59,6 +60,7 @@ impl Draft {
                 )));
             }
         }
+        // Creating a snapshot of the same volume again changes only its number of ready clones.
         if let Some(existing) = &existing {
             let origin = existing.origin.volume_name.short();
             if existing.origin.volume_name != *volume {
@@ -72,7 +74,7 @@ impl Draft {
             }
             if let Some(ready) = ready.filter(|ready| *ready != existing.ready) {
                 let event = SnapshotEvent::ReadyChanged { ready };
-                self.push_snapshot(cause, (existing.id, &name), None, event, String::new());
+                self.push_snapshot(cause, existing.id, &name, None, event, String::new());
             }
         } else {
             let volume = self.volume_named(volume)?;
@@ -92,7 +94,7 @@ impl Draft {
                 salvaged_pin: None,
             };
             let event = SnapshotEvent::Created { origin, checkpoint, ready: ready.unwrap_or(0) };
-            self.push_snapshot(cause, (context.new_uuid(), &name), None, event, String::new());
+            self.push_snapshot(cause, context.new_uuid(), &name, None, event, String::new());
         }
         Ok(Outcome::VolumeSnapshot {
             snapshot: Box::new(self.snapshot_named(&name)?),
@@ -116,7 +118,7 @@ impl Draft {
                 "agent {agent} is still uploading snapshot {name}; delete it when the upload is complete"
             )));
         }
-        self.push_snapshot(cause, (snapshot.id, name), uploader, SnapshotEvent::Deleted, String::new());
+        self.push_snapshot(cause, snapshot.id, name, uploader, SnapshotEvent::Deleted, String::new());
         Ok(Outcome::Done)
     }
 }

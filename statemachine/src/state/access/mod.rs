@@ -9,6 +9,7 @@ pub(super) mod ssh;
 use std::sync::Arc;
 
 use imbl::OrdMap;
+use sandkeeper_vocabulary::nanos::DAY;
 use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
 
@@ -67,7 +68,7 @@ impl AccessRecord {
 impl AccessTable {
     pub(crate) fn records(&self) -> impl Iterator<Item = AccessRecord> {
         let revocations =
-            self.revocations.iter().map(|(who, time)| AccessRecord::Revocation(who.clone(), *time));
+            self.revocations.iter().map(|(identity, time)| AccessRecord::Revocation(identity.clone(), *time));
         let quotas =
             self.quotas.iter().map(|(namespace, quota)| AccessRecord::Quota(namespace.clone(), *quota));
         let tokens = self.tokens.values().cloned().map(AccessRecord::Token);
@@ -80,8 +81,14 @@ impl AccessTable {
             .chain(self.ssh.records().map(AccessRecord::Ssh))
             .chain(self.egress.records().map(AccessRecord::Egress))
             .chain(self.default_quota.map(AccessRecord::DefaultQuota))
-            .chain(self.rules.iter().map(|(of, rules)| AccessRecord::Rules(of.clone(), Arc::clone(rules))))
-            .chain(self.revoked_at.iter().map(|(who, time)| AccessRecord::RevokedAt(who.clone(), *time)))
+            .chain(
+                self.rules.iter().map(|(scope, rules)| AccessRecord::Rules(scope.clone(), Arc::clone(rules))),
+            )
+            .chain(
+                self.revoked_at
+                    .iter()
+                    .map(|(identity, time)| AccessRecord::RevokedAt(identity.clone(), *time)),
+            )
             .chain(self.protection.clone().map(AccessRecord::Protection))
             .chain(self.last_revocation.map(AccessRecord::LastRevocation))
     }
@@ -136,7 +143,7 @@ impl State {
     /// The tokens that expire within a week, and were issued or rotated at least two weeks before that. A token with a
     /// shorter lifetime is meant to expire.
     pub fn expiring_tokens(&self, now: Timestamp) -> impl Iterator<Item = &Token> {
-        const WEEK: i64 = 7 * 24 * 3600 * 1_000_000_000;
+        const WEEK: i64 = 7 * DAY;
         self.tokens().filter(move |token| {
             let issued = token.rotation.as_ref().map_or(token.created, |rotation| rotation.time);
             let is_due = |end: Timestamp| end <= now.plus(WEEK) && issued.plus(2 * WEEK) <= end;
@@ -235,7 +242,8 @@ impl State {
     /// Removes the record that `take` takes out of the SSH table. Returns whether there was one.
     pub(crate) fn remove_ssh(&mut self, take: impl FnOnce(&mut SshTable) -> Option<SshRecord>) -> bool {
         let old = take(&mut self.access.ssh).map(AccessRecord::Ssh);
-        old.inspect(|old| self.sum.remove(|| old.digest())).is_some()
+        self.subtract_access(old.as_ref());
+        old.is_some()
     }
 
     /// Removes the record that `take` takes out of the egress table. Returns whether there was one.
@@ -244,7 +252,8 @@ impl State {
         take: impl FnOnce(&mut EgressTable) -> Option<EgressRecord>,
     ) -> bool {
         let old = take(&mut self.access.egress).map(AccessRecord::Egress);
-        old.inspect(|old| self.sum.remove(|| old.digest())).is_some()
+        self.subtract_access(old.as_ref());
+        old.is_some()
     }
 
     /// Inserts a record, or replaces the one with its key. Returns whether it is new.
@@ -253,20 +262,22 @@ impl State {
         let table = &mut self.access;
         let old = match record {
             AccessRecord::Secured => {
-                std::mem::replace(&mut table.secured, true).then_some(AccessRecord::Secured)
+                let old = table.secured.then_some(AccessRecord::Secured);
+                table.secured = true;
+                old
             }
             AccessRecord::Token(token) => {
                 table.token_hashes.extend(token.hashes().map(|hash| (hash, Arc::clone(token))));
                 table.tokens.insert(token.spec.name.clone(), Arc::clone(token)).map(AccessRecord::Token)
             }
-            AccessRecord::RevokedAt(who, time) => table
+            AccessRecord::RevokedAt(identity, time) => table
                 .revoked_at
-                .insert(who.clone(), *time)
-                .map(|old| AccessRecord::RevokedAt(who.clone(), old)),
-            AccessRecord::Revocation(who, time) => table
+                .insert(identity.clone(), *time)
+                .map(|old| AccessRecord::RevokedAt(identity.clone(), old)),
+            AccessRecord::Revocation(identity, time) => table
                 .revocations
-                .insert(who.clone(), *time)
-                .map(|old| AccessRecord::Revocation(who.clone(), old)),
+                .insert(identity.clone(), *time)
+                .map(|old| AccessRecord::Revocation(identity.clone(), old)),
             AccessRecord::Quota(namespace, quota) => table
                 .quotas
                 .insert(namespace.clone(), *quota)
@@ -282,12 +293,20 @@ impl State {
             AccessRecord::DefaultQuota(quota) => {
                 table.default_quota.replace(*quota).map(AccessRecord::DefaultQuota)
             }
-            AccessRecord::Rules(of, rules) => table
+            AccessRecord::Rules(scope, rules) => table
                 .rules
-                .insert(of.clone(), Arc::clone(rules))
-                .map(|old| AccessRecord::Rules(of.clone(), old)),
+                .insert(scope.clone(), Arc::clone(rules))
+                .map(|old| AccessRecord::Rules(scope.clone(), old)),
         };
-        old.inspect(|old| self.sum.remove(|| old.digest())).is_none()
+        self.subtract_access(old.as_ref());
+        old.is_none()
+    }
+
+    /// Takes a record that was removed or replaced out of the state's digest.
+    fn subtract_access(&mut self, old: Option<&AccessRecord>) {
+        if let Some(old) = old {
+            self.sum.remove(|| old.digest());
+        }
     }
 
     /// Removes a token and returns it.
@@ -303,12 +322,12 @@ impl State {
     /// Removes a quota with its rules. None: the default quota.
     pub(crate) fn remove_quota(&mut self, namespace: Option<&Label>) {
         let table = &mut self.access;
-        let of = namespace.cloned();
+        let scope = namespace.cloned();
         let limits = match namespace {
             Some(name) => table.quotas.remove(name).map(|old| AccessRecord::Quota(name.clone(), old)),
             None => table.default_quota.take().map(AccessRecord::DefaultQuota),
         };
-        let rules = table.rules.remove(&of).map(|old| AccessRecord::Rules(of, old));
+        let rules = table.rules.remove(&scope).map(|old| AccessRecord::Rules(scope, old));
         limits.into_iter().chain(rules).for_each(|old| self.sum.remove(|| old.digest()));
     }
 }

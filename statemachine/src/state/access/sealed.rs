@@ -32,7 +32,7 @@ impl State {
     }
 
     fn find_sealed<'a>(&'a self, record: &'a SealedRecord) -> Option<Vec<SealedValue<'a>>> {
-        let one = |purpose: Purpose<'a>, text: &'a str| vec![(purpose, text)];
+        let single = |purpose: Purpose<'a>, text: &'a str| vec![(purpose, text)];
         Some(match record {
             SealedRecord::Sandbox(id) => {
                 let spec = &self.sandbox(id)?.spec;
@@ -50,17 +50,17 @@ impl State {
                 .collect()
             }
             SealedRecord::Secret(namespace, name) => {
-                one(Purpose::Secret(namespace, name), &self.secret(namespace, name)?.sealed)
+                single(Purpose::Secret(namespace, name), &self.secret(namespace, name)?.sealed)
             }
             SealedRecord::Authority(replaced) => {
-                one(Purpose::Authority, &self.authority(*replaced)?.sealed_key)
+                single(Purpose::Authority, &self.authority(*replaced)?.sealed_key)
             }
-            SealedRecord::Memory(id) => one(Purpose::Memory, &self.volume(id)?.memory.as_ref()?.key),
+            SealedRecord::Memory(id) => single(Purpose::Memory, &self.volume(id)?.memory.as_ref()?.key),
             SealedRecord::SigningKey(name) => {
-                one(Purpose::SigningKey, self.token(name)?.signing_key.as_deref()?)
+                single(Purpose::SigningKey, self.token(name)?.signing_key.as_deref()?)
             }
             SealedRecord::HostKey => match self.ssh_host_key()? {
-                SshHostKey::Sealed(text) => one(Purpose::HostKey, text),
+                SshHostKey::Sealed(text) => single(Purpose::HostKey, text),
                 SshHostKey::Plain(_) => Vec::new(),
             },
         })

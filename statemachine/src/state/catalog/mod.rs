@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use super::collections::merge::merged;
-use super::{Sandbox, State};
+use super::{Sandbox, State, TableBytes};
 use crate::encoding::digest_of;
 use crate::fleet::agent_spec::AgentSpec;
 use crate::image::{BlobState, Build, ImageContent, Item, ItemKey, StoredBlob};
@@ -142,30 +142,30 @@ impl State {
 
     /// The namespace that has a blob of this image.
     fn owner_of_blob<'a>(&'a self, image: FoundImage<'a>, digest: BlobDigest) -> Option<&'a Label> {
-        let has_it = |image: &FoundImage<'_>| image.content.blobs.binary_search(&digest).is_ok();
-        self.with_bases(image).find(has_it).map(|image| image.namespace)
+        let has_blob = |image: &FoundImage<'_>| image.content.blobs.binary_search(&digest).is_ok();
+        self.with_bases(image).find(has_blob).map(|image| image.namespace)
     }
 
     /// Whether an agent's work needs a blob: it belongs to an image that is shared, that the agent runs or may fetch ahead
     /// for a template, to one of its jobs, or to a namespace in which the agent builds.
     pub fn agent_needs_blob(&self, agent: &AgentSpec, namespace: &Label, digest: BlobDigest) -> bool {
-        let has_it = |image: FoundImage<'_>| self.owner_of_blob(image, digest).is_some();
-        let runs_it = |spec: &SharedSpec| {
+        let has_blob = |image: FoundImage<'_>| self.owner_of_blob(image, digest).is_some();
+        let runs_blob = |spec: &SharedSpec| {
             let images = spec.cluster_images().filter(|image| image.namespace == *namespace);
-            images.filter_map(|image| self.image_at(namespace, &ItemKey::Image(image.digest))).any(has_it)
+            images.filter_map(|image| self.image_at(namespace, &ItemKey::Image(image.digest))).any(has_blob)
         };
         let builds_there = |id: &SandboxId| self.build_in(id).is_some_and(|(own, _)| own == namespace);
-        let reads_it = |id: &SandboxId| {
+        let reads_blob = |id: &SandboxId| {
             let input =
                 self.job(id).filter(|job| job.name.namespace == *namespace).and_then(|job| job.input());
             input.is_some_and(|input| input.blobs().binary_search(&digest).is_ok())
         };
         let mut templates = self.templates().map(|template| &template.spec.instance.template);
         self.held_by(&agent.agent_id).any(|(sandbox, _)| {
-            runs_it(&sandbox.spec.template) || builds_there(&sandbox.id) || reads_it(&sandbox.id)
-        }) || self.shared_images().any(has_it)
-            || self.layers_on(&agent.agent_id).any(|sandbox| runs_it(&sandbox.spec.template))
-            || templates.any(|spec| runs_it(spec) && agent.could_run(&spec.shape()))
+            runs_blob(&sandbox.spec.template) || builds_there(&sandbox.id) || reads_blob(&sandbox.id)
+        }) || self.shared_images().any(has_blob)
+            || self.layers_on(&agent.agent_id).any(|sandbox| runs_blob(&sandbox.spec.template))
+            || templates.any(|spec| runs_blob(spec) && agent.could_run(&spec.shape()))
     }
 
     /// All blobs, with their namespaces.
@@ -305,9 +305,9 @@ impl State {
     }
 
     /// The memory of all catalogs, and that of one.
-    pub(crate) fn catalog_memory(&self, namespace: &Label) -> (u64, u64) {
+    pub(crate) fn catalog_memory(&self, namespace: &Label) -> TableBytes {
         let own = self.catalogs.namespaces.get(namespace).map_or(0, |catalog| catalog.memory_bytes);
-        (self.catalogs.memory_bytes, own)
+        TableBytes { total: self.catalogs.memory_bytes, own }
     }
 
     /// Inserts a record, and returns the one that it replaces.
@@ -319,16 +319,18 @@ impl State {
         self.sum.add(|| record.digest());
         self.uses.count_record(&record, 1);
         self.meter_storage(&namespace, record.item.charged_bytes());
-        let all = &mut self.catalogs;
+        let catalogs = &mut self.catalogs;
         match &record.item {
-            Item::SharedTag(name, _) => drop(all.shared.insert(name.clone(), namespace.clone())),
+            Item::SharedTag(name, _) => {
+                catalogs.shared.insert(name.clone(), namespace.clone());
+            }
             Item::Build(build) if build.input().is_some() => {
-                all.unfinished.insert(build.sandbox.clone(), (namespace.clone(), Arc::clone(build)));
+                catalogs.unfinished.insert(build.sandbox.clone(), (namespace.clone(), Arc::clone(build)));
             }
             _ => {}
         }
-        all.memory_bytes += memory;
-        let catalog = all.namespaces.entry(namespace).or_default();
+        catalogs.memory_bytes += memory;
+        let catalog = catalogs.namespaces.entry(namespace).or_default();
         catalog.memory_bytes += memory;
         // A damaged snapshot may have any sizes, so these sums wrap.
         catalog.charged_bytes = catalog.charged_bytes.wrapping_add(record.item.charged_bytes());
@@ -342,23 +344,27 @@ impl State {
 
     /// Removes a record and returns it.
     pub(crate) fn take_catalog_record(&mut self, namespace: &Label, key: &ItemKey) -> Option<CatalogRecord> {
-        let all = &mut self.catalogs;
-        let catalog = all.namespaces.get_mut(namespace)?;
+        let catalogs = &mut self.catalogs;
+        let catalog = catalogs.namespaces.get_mut(namespace)?;
         let record = catalog.records.remove(key)?;
         let memory = record.item.memory_bytes();
         catalog.charged_bytes = catalog.charged_bytes.wrapping_sub(record.item.charged_bytes());
         catalog.released_bytes = catalog.released_bytes.wrapping_sub(record.item.released_bytes());
         catalog.memory_bytes -= memory;
-        all.memory_bytes -= memory;
+        catalogs.memory_bytes -= memory;
         if let Item::Build(build) = &record.item {
             catalog.builds_by_age.remove(&(build.created, build.id));
         }
         if catalog.records.is_empty() {
-            all.namespaces.remove(namespace);
+            catalogs.namespaces.remove(namespace);
         }
         match &record.item {
-            Item::SharedTag(name, _) => drop(all.shared.remove(name)),
-            Item::Build(build) => drop(all.unfinished.remove(&build.sandbox)),
+            Item::SharedTag(name, _) => {
+                catalogs.shared.remove(name);
+            }
+            Item::Build(build) => {
+                catalogs.unfinished.remove(&build.sandbox);
+            }
             _ => {}
         }
         self.sum.remove(|| record.digest());

@@ -203,7 +203,7 @@ impl<T: Clone> ExpiryTree<T> {
         }
     }
 
-    /// The same, but may leave this node too small or too large.
+    /// Like [`Self::set`], but may leave this node too small or too large.
     fn set_below(&mut self, key: &[u8], item: Option<Item<'_>>) {
         match &mut self.node {
             Node::Leaf(leaf) => {

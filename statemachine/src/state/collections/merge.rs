@@ -8,11 +8,14 @@ pub(in crate::state) fn merged<T: Ord, I: Iterator<Item = T>>(
     streams: impl IntoIterator<Item = I>,
 ) -> impl Iterator<Item = T> {
     let mut streams: Vec<I> = streams.into_iter().collect();
-    let head = |(index, stream): (usize, &mut I)| Some(Reverse((stream.next()?, index)));
-    let mut heads: BinaryHeap<_> = streams.iter_mut().enumerate().filter_map(head).collect();
+    // The heap has the next item of each stream. `Reverse` makes it yield the smallest first.
+    let pull = |(index, stream): (usize, &mut I)| Some(Reverse((stream.next()?, index)));
+    let mut heads: BinaryHeap<_> = streams.iter_mut().enumerate().filter_map(pull).collect();
     std::iter::from_fn(move || {
         let Reverse((item, index)) = heads.pop()?;
-        heads.extend(head((index, &mut streams[index])));
+        if let Some(next) = streams[index].next() {
+            heads.push(Reverse((next, index)));
+        }
         Some(item)
     })
 }

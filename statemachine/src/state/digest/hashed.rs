@@ -16,8 +16,8 @@ pub struct Hashed<T> {
     digest: CachedDigest,
 }
 
-/// Like `OnceLock<Digest>`, for whose flag a sandbox's record has no space. It is unset while any word is 0. All writers
-/// store the same words, so their order does not matter.
+/// A digest that is set at most once. It stands in for `OnceLock<Digest>`, whose flag would make a sandbox's record too
+/// large. It counts as unset while any word is 0. All writers store the same words, so their order does not matter.
 #[derive(Debug, Default)]
 struct CachedDigest([AtomicU64; 4]);
 
@@ -28,11 +28,10 @@ impl CachedDigest {
         (!words.contains(&0)).then_some(Digest(bytes))
     }
 
-    fn set(&self, digest: Digest) -> Digest {
+    fn set(&self, digest: Digest) {
         for (word, bytes) in self.0.iter().zip(digest.0.as_chunks().0) {
             word.store(u64::from_ne_bytes(*bytes), Relaxed);
         }
-        digest
     }
 }
 
@@ -48,16 +47,20 @@ impl<T: Serialize> Hashed<T> {
     }
 
     pub(crate) fn digest(&self) -> Digest {
-        self.digest.get().unwrap_or_else(|| self.digest.set(digest_of(&self.value)))
+        self.digest.get().unwrap_or_else(|| {
+            let digest = digest_of(&self.value);
+            self.digest.set(digest);
+            digest
+        })
     }
 
-    /// Whether the decoded digest matches the value.
-    pub(crate) fn is_sound(&self) -> bool {
+    /// Whether the digest matches the value. One that was decoded is not verified until this is called.
+    pub(crate) fn is_consistent(&self) -> bool {
         self.digest() == digest_of(&self.value)
     }
 
-    /// Mutable access for replacing parts of the value with equal ones. The digest is kept.
-    pub(crate) fn equal_mut(&mut self) -> &mut T {
+    /// Mutable access that keeps the digest. The caller may only replace parts of the value with equal ones, as interning does.
+    pub(crate) fn value_mut_keeping_digest(&mut self) -> &mut T {
         &mut self.value
     }
 }

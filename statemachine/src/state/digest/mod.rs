@@ -78,7 +78,7 @@ impl KeptSum {
     pub(crate) const NONE: Self = Self(None);
 
     /// Starts maintaining this sum.
-    pub(crate) fn of(sum: RecordSum) -> Self {
+    pub(crate) fn new(sum: RecordSum) -> Self {
         Self(Some(sum))
     }
 

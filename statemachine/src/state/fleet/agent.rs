@@ -94,16 +94,17 @@ impl Agent {
     /// agents with a few large sandboxes first, and every create would check them in vain.
     pub(crate) fn load(&self) -> u32 {
         let taken = self.allocated;
-        let all = self.spec.capacity;
-        let share = |taken: u64, all: u64| (taken << 16) / all.max(1);
-        let memory = share(taken.memory_bytes >> 20, all.memory_bytes >> 20);
-        let most = share(taken.slots, all.slots).max(share(taken.cpu_millis, all.cpu_millis)).max(memory);
+        let total = self.spec.capacity;
+        let share = |taken: u64, total: u64| (taken << 16) / total.max(1);
+        let memory = share(taken.memory_bytes >> 20, total.memory_bytes >> 20);
+        let most = share(taken.slots, total.slots).max(share(taken.cpu_millis, total.cpu_millis)).max(memory);
         u32::try_from(most).unwrap_or(u32::MAX)
     }
 
     pub(crate) fn digest(&self) -> Digest {
         let loss = (self.lost_since, self.recovery_resumed);
         let fixed = ("agent", &self.spec, self.status, self.cordoned, &self.reason, loss, self.revision);
+        // Tagged fields are hashed only if they are set, so that a record without them keeps its digest.
         if self.shut_down.is_some() {
             return digest_of(&(fixed, self.pressure, "shut down"));
         }

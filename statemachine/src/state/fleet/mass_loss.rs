@@ -3,13 +3,15 @@
 
 use std::collections::BTreeSet;
 
+use sandkeeper_vocabulary::nanos::MINUTE;
+
 use crate::state::{Agent, AgentStatus, State};
 use crate::values::ids::{AgentId, Timestamp};
 
 /// Losses at most this many nanoseconds apart count as one mass loss. Agents that are cut off at the same moment become
 /// LOST within seconds of each other, because each timeout runs from the agent's last heartbeat and restarts under a
 /// new leader. A minute also covers a spreading failure. Independent failures are rarely that close together.
-pub const TOGETHER_NANOS: i64 = 60_000_000_000;
+pub const TOGETHER_NANOS: i64 = MINUTE;
 
 impl State {
     /// The LOST agents whose recovery is paused, because more agents were lost together with them than survived. An

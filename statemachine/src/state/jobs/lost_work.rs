@@ -1,10 +1,12 @@
 //! Jobs and builds that wait for their lost agent to return.
 
+use sandkeeper_vocabulary::nanos::MINUTE;
+
 use crate::state::{Sandbox, State};
 use crate::values::ids::Timestamp;
 
 /// How long they wait, in nanoseconds. It covers a slow restart of the agent, or a short partition.
-const LOST_WORK_TIMEOUT: i64 = 120_000_000_000;
+const LOST_WORK_TIMEOUT: i64 = 2 * MINUTE;
 
 impl State {
     /// When the job or build of a LOST sandbox fails. None: its agent is back, and is about to report.

@@ -12,7 +12,7 @@ use smol_str::SmolStr;
 
 use super::collections::counts::Counts;
 use super::collections::merge::merged;
-use super::{Sandbox, State, due};
+use super::{Sandbox, State, TableBytes, due};
 use crate::encoding::{digest_of, tags};
 use crate::fleet::capabilities::Capabilities;
 use crate::image_name::BlobDigest;
@@ -23,7 +23,7 @@ use crate::version::JOB_COUNT_SINCE;
 
 /// What a job takes beside its input or output, including the text of an error.
 const RECORD_BYTES: usize = MAX_REASON_BYTES + 512;
-/// The same for a job that has finished without an error.
+/// What a job that has finished without an error takes beside its output.
 const FINISHED_BYTES: usize = 768;
 
 /// One command that runs at most once, in a sandbox of its own.
@@ -241,7 +241,7 @@ impl State {
         let running = self.placed_job_sandboxes(namespace).count() as u64;
         let mut queue = JobQueue { waiting: unfinished - running, running, ..JobQueue::default() };
         for agent in self.agents().filter(|agent| agent.spec.pool == *pool && agent.schedulable()) {
-            if agent.spec.effective_capabilities().features.contains(Capabilities::JOBS) {
+            if agent.spec.has_feature(Capabilities::JOBS) {
                 queue.slots += agent.spec.capacity.slots;
                 queue.available_slots += agent.free().slots + self.instances_on(agent).count() as u64;
             }
@@ -250,17 +250,17 @@ impl State {
     }
 
     /// The bytes of all jobs, and of those of one namespace.
-    pub(crate) fn job_bytes(&self, namespace: &Label) -> (u64, u64) {
-        (self.jobs.bytes, self.jobs.namespace_bytes.get(namespace))
+    pub(crate) fn job_bytes(&self, namespace: &Label) -> TableBytes {
+        TableBytes { total: self.jobs.bytes, own: self.jobs.namespace_bytes.get(namespace) }
     }
 
     /// The part of [`Self::job_bytes`] that counts towards [`crate::MAX_JOB_BYTES`].
-    pub(crate) fn charged_job_bytes(&self, namespace: &Label) -> (u64, u64) {
-        let (all, own) = self.job_bytes(namespace);
+    pub(crate) fn charged_job_bytes(&self, namespace: &Label) -> TableBytes {
+        let TableBytes { total, own } = self.job_bytes(namespace);
         let record = if self.cluster_version() < JOB_COUNT_SINCE { 0 } else { FINISHED_BYTES as u64 };
         let own_finished =
             self.job_count(namespace) - self.count_jobs(Some(namespace), &JobGroup::Unfinished);
-        (all - record * self.jobs.ends.len() as u64, own - record * own_finished)
+        TableBytes { total: total - record * self.jobs.ends.len() as u64, own: own - record * own_finished }
     }
 
     /// The finished jobs whose retention is over at `now`, oldest first.

@@ -95,13 +95,13 @@ impl ListIndex {
     pub(super) const NONE: Self = Self(None);
 
     /// Builds the index from the records.
-    pub(super) fn of(state: &State) -> Self {
+    pub(super) fn from_state(state: &State) -> Self {
         Self(Some(entries_of(state)))
     }
 
     /// The entries that a record has in this index.
     pub(super) fn terms(&self, sandbox: &Sandbox) -> Terms {
-        if self.0.is_some() { Terms::of(sandbox) } else { Terms::default() }
+        if self.0.is_some() { Terms::from_sandbox(sandbox) } else { Terms::default() }
     }
 
     /// Replaces a sandbox's old entries with its new ones.
@@ -116,7 +116,7 @@ impl ListIndex {
 fn entries_of(state: &State) -> ChunkedSet<Entry> {
     let mut entries = Vec::with_capacity(state.sandbox_count());
     for sandbox in state.sandboxes() {
-        entries.extend(Terms::of(sandbox).without(&Terms::default(), &sandbox.id));
+        entries.extend(Terms::from_sandbox(sandbox).without(&Terms::default(), &sandbox.id));
     }
     entries.into_iter().collect()
 }

@@ -63,20 +63,26 @@ impl<'a> Listing<'a> {
         search: &'s Search,
         after: Option<&'s SandboxId>,
     ) -> impl Iterator<Item = &'s Sandbox> + Send {
-        let kinds = IdKind::ALL.into_iter().filter(move |kind| Some(*kind) >= after.map(IdKind::of));
-        kinds.flat_map(move |kind| self.of_kind(search, kind, after.filter(|id| IdKind::of(id) == kind)))
+        let kinds = IdKind::ALL.into_iter().filter(move |kind| Some(*kind) >= after.map(IdKind::from_id));
+        kinds.flat_map(move |kind| self.of_kind(search, kind, after.filter(|id| IdKind::from_id(id) == kind)))
     }
 
     fn of_kind(&self, search: &Search, kind: IdKind, after: Option<&SandboxId>) -> Items<'_, &Sandbox> {
         let Some(ids) = self.few_ids(search, kind) else {
             let start = after.cloned().map_or_else(|| Bound::Included(kind.first_id()), Bound::Excluded);
             let all = self.state.sandboxes.range((start, Bound::Unbounded));
-            return Box::new(all.take_while(move |(id, _)| IdKind::of(id) == kind).map(|(_, found)| found));
+            return Box::new(
+                all.take_while(move |(id, _)| IdKind::from_id(id) == kind).map(|(_, found)| found),
+            );
         };
         let mut later: BinaryHeap<_> = ids.into_iter().filter(|id| Some(*id) > after).map(Reverse).collect();
         let mut previous = None;
         let ascending = std::iter::from_fn(move || later.pop()).map(|Reverse(id)| id);
-        let distinct = ascending.filter(move |id| previous.replace(*id) != Some(*id));
+        let distinct = ascending.filter(move |id| {
+            let is_new = previous != Some(*id);
+            previous = Some(*id);
+            is_new
+        });
         Box::new(distinct.map(|id| self.state.indexed_sandbox(id)))
     }
 
@@ -100,7 +106,7 @@ impl<'a> Listing<'a> {
         if let Some(agent) = &search.agent {
             let held = self.state.held.get(agent).into_iter();
             let held = held.flat_map(|held| held.range((kind.first_id(), 0)..)).map(|(id, _)| id);
-            let all = held.take_while(|id| IdKind::of(id) == kind).chain(ids(Facet::released_by(agent)));
+            let all = held.take_while(|id| IdKind::from_id(id) == kind).chain(ids(Facet::released_by(agent)));
             let most = rarest.map_or(limit, |(count, _)| count);
             let found: Vec<_> = all.take(most + 1).collect();
             if found.len() <= most {
@@ -145,9 +151,14 @@ impl<'a> Listing<'a> {
             let position = farthest?;
             order.after = Some(position.clone());
             for cursors in &mut conditions {
+                // Each cursor moves past the candidate, and is dropped when its term has no more entries.
                 cursors.retain_mut(|cursor| {
-                    order.compare(cursor.head, position).is_gt()
-                        || self.seek(cursor.term, &order).map(|next| *cursor = next).is_some()
+                    if order.compare(cursor.head, position).is_gt() {
+                        return true;
+                    }
+                    let Some(next) = self.seek(cursor.term, &order) else { return false };
+                    *cursor = next;
+                    true
                 });
             }
             Some((position, self.state.indexed_sandbox(&position.id)))

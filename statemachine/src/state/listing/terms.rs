@@ -4,17 +4,11 @@ use std::borrow::Cow;
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher, Hash};
 use std::time::UNIX_EPOCH;
 
+use sandkeeper_vocabulary::labels;
 use smallvec::SmallVec;
 
 use crate::state::{Phase, Sandbox};
 use crate::values::ids::{AgentId, Label, SandboxId};
-
-/// Gateways record in this label when the owner got the sandbox, in RFC 3339.
-const STARTED_LABEL: &str = "sandkeeper/started-at";
-/// Gateways record in this label the name of the template or snapshot that the owner asked for.
-const TEMPLATE_LABEL: &str = "sandkeeper/template";
-/// Gateways mark snapshots with this label, and list them by its presence.
-const SNAPSHOT_LABEL: &str = "sandkeeper/snapshot";
 
 /// The facets below this number are phases, so that no label can collide with one.
 const FIRST_HASHED: u64 = 16;
@@ -39,12 +33,13 @@ impl Facet {
 
     /// The sandboxes with a label's value. `None` if the index omits that label.
     pub fn label(key: &str, value: &str) -> Option<Self> {
-        (key != STARTED_LABEL && key != TEMPLATE_LABEL).then(|| Self::hashed((0u8, key, value)))
+        (key != labels::STARTED_AT && key != labels::TEMPLATE).then(|| Self::hashed((0u8, key, value)))
     }
 
-    /// The sandboxes that have a label. `None` if the index cannot find them.
+    /// The sandboxes that have a label. `None` if the index cannot find them: it has only the label by whose
+    /// presence gateways list snapshots.
     pub fn label_key(key: &str) -> Option<Self> {
-        (key == SNAPSHOT_LABEL).then(|| Self::hashed((1u8, key)))
+        (key == labels::SNAPSHOT).then(|| Self::hashed((1u8, key)))
     }
 
     /// The sandboxes with a [template alias](Sandbox::template_alias).
@@ -87,7 +82,7 @@ pub(super) enum IdKind {
 impl IdKind {
     pub(super) const ALL: [Self; 3] = [Self::Fast, Self::Strong, Self::Adopted];
 
-    pub(super) fn of(id: &SandboxId) -> Self {
+    pub(super) fn from_id(id: &SandboxId) -> Self {
         match id {
             SandboxId::Fast(_) => Self::Fast,
             SandboxId::Strong(_) => Self::Strong,
@@ -112,9 +107,9 @@ pub(in crate::state) struct Terms {
 }
 
 impl Terms {
-    pub(super) fn of(sandbox: &Sandbox) -> Self {
+    pub(super) fn from_sandbox(sandbox: &Sandbox) -> Self {
         let status = &sandbox.status;
-        let kind = IdKind::of(&sandbox.id);
+        let kind = IdKind::from_id(&sandbox.id);
         let namespace = namespace_hash(&sandbox.spec.name.namespace);
         let mut terms = SmallVec::new();
         let mut add = |facet: Facet| terms.push(facet.term(kind, namespace));
@@ -146,7 +141,7 @@ impl Sandbox {
 
     /// When its owner got it, in Unix microseconds: the time that a gateway has recorded, or else that of its creation.
     pub fn start_micros(&self) -> i64 {
-        let recorded = self.status.labels.get(STARTED_LABEL).and_then(|text| {
+        let recorded = self.status.labels.get(labels::STARTED_AT).and_then(|text| {
             let time = humantime::parse_rfc3339(text).ok()?;
             i64::try_from(time.duration_since(UNIX_EPOCH).ok()?.as_micros()).ok()
         });
@@ -157,7 +152,7 @@ impl Sandbox {
     /// has the prefix `NAMESPACE/`.
     pub fn template_alias(&self) -> Option<Cow<'_, str>> {
         let origin = self.spec.template.origin.as_ref();
-        let name = self.status.labels.get(TEMPLATE_LABEL).or(origin.map(|origin| origin.name.as_str()))?;
+        let name = self.status.labels.get(labels::TEMPLATE).or(origin.map(|origin| origin.name.as_str()))?;
         let namespace = origin.and_then(|origin| origin.namespace.as_ref());
         Some(namespace.map_or(Cow::Borrowed(name), |namespace| format!("{namespace}/{name}").into()))
     }

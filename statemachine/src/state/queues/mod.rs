@@ -63,6 +63,7 @@ impl State {
         if shape.volumes.is_some() && all().all(|volume| volume.pin.is_none()) {
             shape.volumes = Some([].into());
         }
+        // A layer that the store has too does not restrict placement.
         shape.layer.take_if(|layer| layer.is_copied);
         QueueKey { shape, volumes }
     }
@@ -188,14 +189,18 @@ impl State {
                 .queue_keys
                 .remove(id)
                 .map_or_else(|| self.queue_key(spec.template.shape()), Arc::unwrap_or_clone);
-            self.change_queue(key, &spec.name.namespace, |own| drop(own.remove(&(place, id.clone()))));
+            self.change_queue(key, &spec.name.namespace, |own| {
+                own.remove(&(place, id.clone()));
+            });
         }
         if let Some(place) = after {
             let key = self.queue_key(spec.template.shape());
             if spec.template.volumes.is_some() {
                 self.queue_keys.insert(id.clone(), Arc::new(key.clone()));
             }
-            self.change_queue(key, &spec.name.namespace, |own| drop(own.insert((place, id.clone()))));
+            self.change_queue(key, &spec.name.namespace, |own| {
+                own.insert((place, id.clone()));
+            });
         }
     }
 

@@ -12,7 +12,7 @@ use crate::values::resources::Capacity;
 pub(in crate::state) struct QuotaQueue {
     /// Sandboxes in the order of their arrival.
     by_need: OrdMap<Need, OrdSet<(Revision, SandboxId)>>,
-    /// The first sandbox of each need. A decision looks at no others.
+    /// The first sandbox of each need. A decision reads no others.
     heads: OrdMap<(Revision, SandboxId), Need>,
     /// The new sandboxes and their storage. They exist, but do not count towards the quota yet.
     sandboxes: u64,

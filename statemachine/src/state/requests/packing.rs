@@ -2,6 +2,7 @@
 
 use std::borrow::Cow;
 
+use sandkeeper_vocabulary::nanos::SECOND;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
@@ -10,14 +11,13 @@ use crate::state::collections::expiry_tree::{Item, Key};
 use crate::state::{RequestRecord, RequestResult};
 use crate::values::ids::{Label, RequestId, Revision, SandboxId, SandboxName, Timestamp};
 
-const SECOND: i64 = 1_000_000_000;
-
 /// A [`RequestRecord`] without `ends`, which the tree stores.
 #[derive(Serialize, Deserialize)]
 struct Packed<'a> {
     digest: [u8; 16],
-    /// Seconds and nanoseconds, which are shorter as two numbers than as one.
-    retention: (i64, i64),
+    /// The retention is split, because it encodes shorter as two numbers than as one.
+    retention_seconds: i64,
+    retention_nanos: i64,
     result: PackedResult<'a>,
 }
 
@@ -62,8 +62,9 @@ pub(in crate::state) fn pack(namespace: Option<&Label>, record: &RequestRecord) 
         }
         other => PackedResult::Other(Cow::Borrowed(other)),
     };
-    let retention = (record.retention / SECOND, record.retention % SECOND);
-    encode(&Packed { digest: record.digest, retention, result })
+    let retention_seconds = record.retention / SECOND;
+    let retention_nanos = record.retention % SECOND;
+    encode(&Packed { digest: record.digest, retention_seconds, retention_nanos, result })
 }
 
 pub(in crate::state) fn unpack(namespace: Option<&Label>, item: Item<'_>) -> RequestRecord {
@@ -75,6 +76,6 @@ pub(in crate::state) fn unpack(namespace: Option<&Label>, item: Item<'_>) -> Req
         }
         PackedResult::Other(result) => result.into_owned(),
     };
-    let retention = packed.retention.0 * SECOND + packed.retention.1;
+    let retention = packed.retention_seconds * SECOND + packed.retention_nanos;
     RequestRecord { digest: packed.digest, retention, ends: Some(item.expires), result }
 }

@@ -104,14 +104,14 @@ impl RememberedBatch {
     }
 
     /// Whether the digest matches its sandboxes, and `live` does not exceed their number.
-    pub(crate) fn is_sound(&self) -> bool {
+    pub(crate) fn is_consistent(&self) -> bool {
         self.digest == digest_of(&self.sandboxes) && self.live as usize <= self.sandboxes.len()
     }
 }
 
 impl RequestResult {
     /// Whether the request created this sandbox.
-    pub(crate) fn made(&self, sandbox: &Sandbox) -> bool {
+    pub(crate) fn has_created(&self, sandbox: &Sandbox) -> bool {
         match self {
             Self::Sandbox { id, .. } => *id == sandbox.id,
             Self::Batch(batch) => {
@@ -145,7 +145,7 @@ impl State {
         }
     }
 
-    /// The same as a reference, which takes memory: see [`Self::request`].
+    /// Like [`Self::remembered_result`], but a reference, which takes memory: see [`Self::request`].
     pub fn result_of(&self, key: &RequestKey) -> Option<&RequestResult> {
         match (&key.id, &key.namespace) {
             (RequestId::Stream { client, sequence }, Some(namespace)) => {
@@ -159,10 +159,10 @@ impl State {
 
 impl RequestRecord {
     /// Whether a record from a snapshot is consistent, and its id is within the limit.
-    pub(crate) fn is_sound(&self, key: &RequestKey) -> bool {
+    pub(crate) fn is_consistent(&self, key: &RequestKey) -> bool {
         match (&key.id, &self.result) {
             (RequestId::Text(text), _) if text.len() > MAX_REQUEST_ID_BYTES => false,
-            (_, RequestResult::Batch(batch)) => batch.is_sound(),
+            (_, RequestResult::Batch(batch)) => batch.is_consistent(),
             _ => true,
         }
     }

@@ -110,26 +110,26 @@ impl State {
     ) -> Option<()> {
         let stream = self.streams.get_mut(key)?;
         self.sum.add(|| answer.digest(key, sequence));
-        self.remembered_more += 1;
+        self.stream_answer_count += 1;
         if let Some(old) = stream.answers.insert(sequence, answer) {
             self.sum.remove(|| old.digest(key, sequence));
-            self.remembered_more -= 1;
+            self.stream_answer_count -= 1;
         }
         Some(())
     }
 
-    /// Prunes up to `most` responses that a client has acknowledged, oldest first.
-    pub(crate) fn forget_acknowledged(&mut self, key: &StreamKey, most: usize) {
+    /// Prunes up to `limit` responses that a client has acknowledged, oldest first.
+    pub(crate) fn forget_acknowledged(&mut self, key: &StreamKey, limit: usize) {
         let Some(stream) = self.streams.get_mut(key) else { return };
         let below = stream.client.acknowledged_below;
-        for _ in 0..most {
+        for _ in 0..limit {
             let Some((sequence, answer)) = stream.answers.get_min().filter(|(first, _)| *first < below)
             else {
                 return;
             };
             let sequence = *sequence;
             self.sum.remove(|| answer.digest(key, sequence));
-            self.remembered_more -= 1;
+            self.stream_answer_count -= 1;
             stream.answers.remove(&sequence);
         }
     }
@@ -142,7 +142,7 @@ impl State {
         for (sequence, answer) in &stream.answers {
             self.sum.remove(|| answer.digest(key, *sequence));
         }
-        self.remembered_more -= stream.answers.len();
+        self.stream_answer_count -= stream.answers.len();
         stream.answers.len()
     }
 }

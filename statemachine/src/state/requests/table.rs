@@ -205,15 +205,15 @@ impl State {
 
     /// How many requests are remembered. A batch counts once per sandbox, and stream responses count too.
     pub fn request_count(&self) -> usize {
-        self.requests.size.weight + self.remembered_more
+        self.requests.size.weight + self.stream_answer_count
     }
 
     /// About how much memory the remembered requests take.
     pub fn request_bytes(&self) -> usize {
-        self.requests.size.bytes + self.remembered_more * OPEN_BYTES
+        self.requests.size.bytes + self.stream_answer_count * OPEN_BYTES
     }
 
-    /// The same for one namespace.
+    /// The part of [`Self::request_bytes`] that belongs to a namespace.
     pub(crate) fn request_bytes_in(&self, namespace: &Label) -> usize {
         self.requests.size_in(namespace).bytes + self.stream_answers_in(namespace).sum::<usize>() * OPEN_BYTES
     }
@@ -242,9 +242,11 @@ impl State {
     /// Inserts or replaces a request's record. Returns whether it is new.
     pub(crate) fn put_request(&mut self, key: &RequestKey, record: RequestRecord) -> bool {
         self.sum.add(|| record.digest(key));
-        let Some(old) = self.requests.set(key, Some(record)) else { return true };
-        self.sum.remove(|| old.digest(key));
-        false
+        let old = self.requests.set(key, Some(record));
+        if let Some(old) = &old {
+            self.sum.remove(|| old.digest(key));
+        }
+        old.is_none()
     }
 
     /// Forgets a request.

@@ -8,7 +8,7 @@ use crate::state::{SandboxRecord, State};
 use crate::values::text_map::Labels;
 
 /// How many templates, and how many label sets, are cached. A new value is compared with each of them.
-const RECENT: usize = 8;
+const MAX_RECENT: usize = 8;
 
 /// The most recently used templates and labels. They are not replicated: interning only swaps equal values.
 #[derive(Clone, Debug, Default)]
@@ -20,7 +20,7 @@ pub(crate) struct Interner {
 impl Interner {
     /// Makes a new record share equal values with earlier records.
     pub(crate) fn intern(&mut self, record: &mut SandboxRecord) {
-        intern(&mut self.templates, &mut record.spec.equal_mut().template);
+        intern(&mut self.templates, &mut record.spec.value_mut_keeping_digest().template);
         if !record.status.labels.is_empty() {
             intern(&mut self.labels, &mut record.status.labels);
         }
@@ -40,7 +40,7 @@ fn intern<T: Clone + Eq>(recent: &mut VecDeque<T>, value: &mut T) {
     if let Some(known) = place.and_then(|place| recent.remove(place)) {
         *value = known;
     }
-    recent.truncate(RECENT - 1);
+    recent.truncate(MAX_RECENT - 1);
     recent.push_front(value.clone());
 }
 
@@ -67,7 +67,7 @@ mod tests {
         };
         let often = interned(0);
         let once = interned(1);
-        for other in 2..=RECENT {
+        for other in 2..=MAX_RECENT {
             assert!(Arc::ptr_eq(&interned(0), &often));
             assert_eq!(Arc::strong_count(&once), 2);
             interned(other);

@@ -6,6 +6,7 @@ use std::num::NonZeroU32;
 use std::ops::Deref;
 use std::sync::Arc;
 
+use sandkeeper_vocabulary::nanos::SECOND;
 use serde::{Deserialize, Deserializer, Serialize};
 use smallvec::SmallVec;
 
@@ -94,7 +95,6 @@ impl Deref for Sandbox {
     }
 }
 
-const SECOND: i64 = 1_000_000_000;
 /// How long a provisional sandbox runs.
 const CONFIRMATION_TIMEOUT: i64 = 30 * SECOND;
 
@@ -229,7 +229,7 @@ impl Status {
     }
 
     /// Whether it is provisional, and has failed because its queue timeout has passed.
-    pub(crate) fn has_queued_in_vain(&self) -> bool {
+    pub(crate) fn has_queue_timed_out(&self) -> bool {
         self.is_provisional() && self.phase == Phase::Failed && self.wait_until.is_some()
     }
 
@@ -443,10 +443,9 @@ impl Sandbox {
     pub(crate) fn event_weight(&self) -> usize {
         let template = &self.spec.template;
         // The failure of a job repeats the reason. A machine volume may lose its memory, and be emptied.
-        let extras = usize::from(template.job.or(template.build).is_some())
-            + usize::from(template.machine_mount().is_some());
+        let extras = usize::from(template.is_one_off()) + usize::from(template.machine_mount().is_some());
         let has_layer = template.layer.is_some()
-            || template.options().keep_files.is_some()
+            || template.options().keeps_files()
             || template.kept_files.is_some()
             || self.status.suspension.is_some();
         1 + template.mounts().len() + 2 * extras + 2 * usize::from(has_layer)

@@ -6,6 +6,7 @@ use std::ops::Bound;
 use std::sync::Arc;
 
 use imbl::{OrdMap, OrdSet};
+use sandkeeper_vocabulary::nanos::SECOND;
 use serde::{Deserialize, Serialize};
 
 use super::State;
@@ -16,7 +17,7 @@ use crate::spec::shared_spec::TemplateOrigin;
 use crate::values::ids::{Digest, Label, Revision, SandboxName, Timestamp};
 
 /// The length of the windows in which claims are counted, in nanoseconds.
-const DEMAND_WINDOW: i64 = 30_000_000_000;
+const DEMAND_WINDOW: i64 = 30 * SECOND;
 
 #[derive(Clone, Debug, Default)]
 #[cfg_attr(test, derive(PartialEq))]
@@ -127,13 +128,13 @@ impl State {
         self.templates.with_images
     }
 
-    pub(crate) fn has_templates_in(&self, namespace: &Label) -> bool {
-        self.templates.counts.get(namespace) > 0
+    pub(crate) fn template_count_in(&self, namespace: &Label) -> usize {
+        self.templates.counts.get(namespace) as usize
     }
 
-    /// The number of a namespace's templates, and the bytes of their specifications.
-    pub(crate) fn templates_in(&self, namespace: &Label) -> (usize, u64) {
-        (self.templates.counts.get(namespace) as usize, self.templates.bytes.get(namespace))
+    /// The bytes of the specifications of a namespace's templates.
+    pub(crate) fn template_bytes_in(&self, namespace: &Label) -> u64 {
+        self.templates.bytes.get(namespace)
     }
 
     fn count_template(&mut self, NamedTemplate { name, spec, revision, .. }: &NamedTemplate, change: i64) {
@@ -155,7 +156,7 @@ impl State {
         if template.warm.min > 0 || template.warm.max > 0 {
             self.templates.pooled.insert(template.name.clone());
         }
-        if template.spec.instance.template.options().save_memory.is_some() {
+        if template.spec.instance.template.options().saves_memory() {
             self.templates.saving.insert(template.name.clone());
         }
         self.templates.records.insert(template.name.clone(), Arc::new(template));

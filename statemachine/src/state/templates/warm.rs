@@ -8,6 +8,7 @@
 use std::collections::BTreeSet;
 
 use imbl::{OrdMap, OrdSet};
+use sandkeeper_vocabulary::nanos::SECOND;
 use serde::{Deserialize, Serialize};
 
 use crate::encoding::tags;
@@ -19,7 +20,7 @@ use crate::values::ids::{AgentId, Label, Revision, SandboxId, Timestamp};
 use crate::version::KEPT_POOLS_SINCE;
 
 /// How long after its back-off a full pool still shows its last failure, in nanoseconds.
-const FAILURE_SHOWN: i64 = 10_000_000_000;
+const FAILURE_SHOWN: i64 = 10 * SECOND;
 /// Ends the problem of a pool whose rollout has stalled.
 const OUTDATED_SERVE: &str =
     "creates still claim the instances from before the update, until a new one is ready";
@@ -35,11 +36,18 @@ pub(in crate::state) struct WarmIndex {
     on_agents: OrdMap<AgentId, OrdSet<(SandboxId, u64)>>,
 }
 
-/// The instances of one version of a template, oldest first.
+/// The instances of one version of a template: one set for each [`Readiness`], oldest first.
 #[derive(Clone, Debug, Default, PartialEq)]
 struct Instances([OrdSet<(Revision, SandboxId)>; 4]);
 
-/// The condition of a warm instance.
+/// How many instances of a template's current version are ready, and how many are starting.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct PoolSize {
+    pub ready: u32,
+    pub starting: u32,
+}
+
+/// The condition of a warm instance. [`State::useless_instances`] takes ranges of these, so their order matters.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Readiness {
     Ready,
@@ -147,22 +155,23 @@ impl State {
     /// Whether a template has outdated instances that can be claimed, and no ready one to replace them.
     pub fn has_only_outdated_instances(&self, template: &NamedTemplate) -> bool {
         self.cluster_version() >= KEPT_POOLS_SINCE
-            && self.pool_size(template).0 == 0
+            && self.pool_size(template).ready == 0
             && self.outdated_instances(template).next().is_some()
     }
 
     /// The status of a template's pool at `now`.
     pub fn pool_status(&self, template: &NamedTemplate, now: Timestamp) -> PoolStatus {
         let target = template.target(now);
-        let (ready, starting) = self.pool_size(template);
-        let backoff = template.backoff.as_ref();
+        let PoolSize { ready, starting } = self.pool_size(template);
         let memory_snapshot = match self.golden_instance(template) {
             Some(golden) if self.is_saved_in_store(golden) => Some(MemorySnapshot::Ready),
             None if !self.lacks_golden_instance(template) => None,
             _ => Some(MemorySnapshot::Building),
         };
         let is_building = memory_snapshot == Some(MemorySnapshot::Building);
-        let backoff = backoff
+        let backoff = template
+            .backoff
+            .as_ref()
             .filter(|backoff| is_building || ready < target || now < backoff.until.plus(FAILURE_SHOWN));
         let blocked = template.blocked.as_ref().filter(|_| is_building || ready + starting < target);
         let problem = blocked.map(|blocked| &blocked.reason).or(backoff.map(|backoff| &backoff.reason));
@@ -173,6 +182,7 @@ impl State {
         };
         PoolStatus {
             target,
+            // Creates claim outdated instances too during a rollout.
             ready: ready + outdated,
             starting,
             memory_snapshot,
@@ -182,11 +192,10 @@ impl State {
         }
     }
 
-    /// How many instances of a template are ready, and how many are starting.
-    pub(crate) fn pool_size(&self, template: &NamedTemplate) -> (u32, u32) {
+    pub(crate) fn pool_size(&self, template: &NamedTemplate) -> PoolSize {
         let group = self.warm.groups.get(&(template.name.clone(), template.version));
         let count = |readiness: Readiness| group.map_or(0, |group| group.0[readiness as usize].len() as u32);
-        (count(Readiness::Ready), count(Readiness::Starting))
+        PoolSize { ready: count(Readiness::Ready), starting: count(Readiness::Starting) }
     }
 
     /// The instances of a template's current version that are in this condition, oldest first.
@@ -210,7 +219,7 @@ impl State {
     }
 
     fn allows_rollout(&self, template: &NamedTemplate) -> bool {
-        let is_stalled = || self.cluster_version() >= KEPT_POOLS_SINCE && self.pool_size(template).0 == 0;
+        let is_stalled = || self.cluster_version() >= KEPT_POOLS_SINCE && self.pool_size(template).ready == 0;
         template.revision == template.version
             && (template.backoff.is_none() || is_stalled())
             && self.cluster_version() >= ROLLOUTS_SINCE
@@ -274,7 +283,7 @@ impl State {
 
     /// The outdated instances without which a pool still has enough ready ones.
     fn replaced_instances(&self, template: &NamedTemplate) -> impl Iterator<Item = &Sandbox> + use<'_> {
-        let missing = template.target(self.last_time).saturating_sub(self.pool_size(template).0);
+        let missing = template.target(self.last_time).saturating_sub(self.pool_size(template).ready);
         let excess = self.outdated_instances(template).count().saturating_sub(missing as usize);
         self.outdated_instances(template).take(excess)
     }
@@ -288,7 +297,7 @@ impl State {
     pub(crate) fn lacks_golden_instance(&self, template: &NamedTemplate) -> bool {
         let instance = &template.spec.instance.template;
         self.volume_store().is_some()
-            && instance.options().no_memory_snapshot.is_none()
+            && instance.options().allows_memory_snapshot()
             && self.golden_instance(template).is_none()
             && self.could_start_saveable(instance)
     }
@@ -383,8 +392,8 @@ impl State {
         if self.useless_instances().next().is_some() || (self.has_warm_instances() && !self.nobody_waits()) {
             return Some(now);
         }
-        let of = |template: &NamedTemplate| {
-            let (ready, starting) = self.pool_size(template);
+        let next_change = |template: &NamedTemplate| {
+            let PoolSize { ready, starting } = self.pool_size(template);
             let next_start = template.backoff.as_ref().map_or(now, |backoff| backoff.until);
             match (ready + starting).cmp(&template.target(now)) {
                 std::cmp::Ordering::Less => Some(next_start),
@@ -393,6 +402,6 @@ impl State {
                 std::cmp::Ordering::Greater => Some(now),
             }
         };
-        self.active_templates().into_iter().filter_map(of).min()
+        self.active_templates().into_iter().filter_map(next_change).min()
     }
 }

@@ -7,6 +7,7 @@ use std::ops::Bound;
 use std::sync::Arc;
 
 use imbl::OrdMap;
+use sandkeeper_vocabulary::nanos::{DAY, HOUR};
 use serde::{Deserialize, Serialize};
 
 use crate::encoding::digest_of;
@@ -16,9 +17,9 @@ use crate::values::ids::{Digest, Label, Timestamp};
 use crate::version::TEAMS_SINCE;
 
 /// An hour in nanoseconds.
-pub const USAGE_HOUR: i64 = 3_600_000_000_000;
+pub const USAGE_HOUR: i64 = HOUR;
 /// A day in nanoseconds.
-pub const USAGE_DAY: i64 = 24 * USAGE_HOUR;
+pub const USAGE_DAY: i64 = DAY;
 /// Usage is kept by the hour for this many days. Applying depends on it, so a change needs a cluster version.
 pub const USAGE_HOURLY_DAYS: i64 = 8;
 /// It is kept by the day for this many, which covers the same month of the year before.
@@ -193,7 +194,7 @@ impl State {
         self.meter(&spec.name.namespace, amounts.map(|amount| amount.wrapping_mul(change)));
     }
 
-    /// The same for storage. `change` is a wrapping difference.
+    /// Records that a namespace's storage changes from the current event on. `change` is a wrapping difference.
     pub(in crate::state) fn meter_storage(&mut self, namespace: &Label, change: u64) {
         self.meter(namespace, [0, 0, 0, change]);
     }
@@ -258,7 +259,10 @@ impl State {
                 self.meters.turns.insert(key.clone(), time).map(|old| MeterRecord::Turn(key, old))
             }
         };
-        old.inspect(|old| self.sum.remove(|| old.digest())).is_none()
+        if let Some(old) = &old {
+            self.sum.remove(|| old.digest());
+        }
+        old.is_none()
     }
 
     fn remove_line(&mut self, namespace: &Label, hour: Timestamp) {

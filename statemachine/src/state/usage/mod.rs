@@ -22,7 +22,7 @@ pub(super) enum Counted {
 }
 
 impl Counted {
-    pub(super) fn of(status: &Status) -> Self {
+    pub(super) fn from_status(status: &Status) -> Self {
         let is_down = matches!(status.phase, Phase::Stopped | Phase::Failed | Phase::Terminating);
         if (is_down && status.held.is_empty() && !status.is_recoverable()) || status.quota_need().is_some() {
             Self::AtRest
@@ -90,7 +90,7 @@ impl State {
         count(&mut usage.without_cpu, (resources.cpu_millis == 0).into(), is_active);
         count(&mut usage.without_memory, (resources.memory_bytes == 0).into(), is_active);
         count(&mut usage.instances, spec.template.is_warm().into(), is_active);
-        if spec.template.job.or(spec.template.build).is_some() {
+        if spec.template.is_one_off() {
             let is_placed = |counted| counted == Counted::Active;
             count(&mut usage.one_off.slots, 1, is_placed);
             count(&mut usage.one_off.cpu_millis, resources.cpu_millis, is_placed);

@@ -53,7 +53,9 @@ impl State {
         let unsaved = foreign || volume.is_some_and(|volume| volume.broken_pins.contains(&copy.pin));
         let holder = volume.and_then(|volume| self.sandbox(volume.holder.as_ref()?));
         let has_root = self.cluster_version() >= KEPT_FILES_SINCE
-            && holder.is_some_and(|holder| RootFiles::of(&holder.spec.template) == RootFiles::MachineVolume);
+            && holder.is_some_and(|holder| {
+                RootFiles::from_spec(&holder.spec.template) == RootFiles::MachineVolume
+            });
         match (unsaved && (copy.name.kind != VolumeKind::Machine || has_root), self.volume_store()) {
             (false, _) if is_needed => CopyVerdict::Keep,
             (false, _) => CopyVerdict::Remove,

@@ -46,10 +46,10 @@ impl State {
     pub(crate) fn lacks_compatible_agent(&self, sandbox: &Sandbox) -> bool {
         let Some(memory) = self.saved_memory(sandbox) else { return false };
         let shape = sandbox.spec.template.shape();
-        let capable = || self.agents().filter(|agent| could_run(agent, &shape));
+        let capable = || self.agents().filter(|agent| agent.spec.could_run(&shape));
         let is_live = |agent: &Agent| agent.status == AgentStatus::Ready;
         let counts_lost = !capable().any(is_live);
-        !capable().any(|agent| (counts_lost || is_live(agent)) && has_feature(agent, &memory.machine))
+        !capable().any(|agent| (counts_lost || is_live(agent)) && agent.spec.has_feature(&memory.machine))
     }
 
     /// The agent of a running sandbox with a machine volume, if another agent with a free slot could restore what it saves.
@@ -61,7 +61,7 @@ impl State {
             self.agent(sandbox.holder()?).filter(|source| runs && machines(source).next().is_some())?;
         let shape = sandbox.spec.template.shape();
         let mut others = self.ready_agents(&shape.pool);
-        others.any(|other| other.restores_memory_of(source) && could_run(other, &shape)).then_some(source)
+        others.any(|other| other.restores_memory_of(source) && other.spec.could_run(&shape)).then_some(source)
     }
 
     /// Whether a new sandbox becomes a virtual machine: every agent that could run it has only those. A virtual machine
@@ -69,12 +69,12 @@ impl State {
     pub(crate) fn runs_as_vm(&self, template: &SharedSpec) -> bool {
         if self.cluster_version() < BOXES_SINCE
             || template.image.is_empty()
-            || template.options().save_memory.is_some()
+            || template.options().saves_memory()
         {
             return false;
         }
         let shape = Shape { volumes: None, ..template.shape() };
-        let mut capable = self.agents().filter(|agent| could_run(agent, &shape)).peekable();
+        let mut capable = self.agents().filter(|agent| agent.spec.could_run(&shape)).peekable();
         match capable.peek() {
             Some(_) => capable.all(has_vms),
             None => template.runtime_class.as_deref() == Some(VM_CLASS),
@@ -85,9 +85,9 @@ impl State {
     pub(in crate::state) fn could_start_saveable(&self, template: &SharedSpec) -> bool {
         let first = || {
             let shape = template.shape();
-            self.ready_agents(&template.pool).find(|agent| could_run(agent, &shape))
+            self.ready_agents(&template.pool).find(|agent| agent.spec.could_run(&shape))
         };
-        if template.options().save_memory.is_some() {
+        if template.options().saves_memory() {
             return first().is_some();
         }
         !template.image.is_empty() && first().is_some_and(has_vms) && self.runs_as_vm(template)
@@ -97,7 +97,7 @@ impl State {
 impl Agent {
     /// The state does not record which kind of machine a running sandbox has, so this needs every kind of `source`.
     pub(crate) fn restores_memory_of(&self, source: &Self) -> bool {
-        machines(source).all(|machine| has_feature(self, machine))
+        machines(source).all(|machine| self.spec.has_feature(machine))
     }
 }
 
@@ -106,16 +106,6 @@ fn machines(agent: &Agent) -> impl Iterator<Item = &str> {
     features.map(|name| &**name).filter(|name| name.starts_with(SavedMemory::MACHINE_PREFIX))
 }
 
-fn could_run(agent: &Agent, shape: &Shape) -> bool {
-    agent.spec.pool == shape.pool
-        && shape.agent_selector.iter().all(|(key, value)| agent.spec.labels.get(key) == Some(value))
-        && agent.spec.effective_capabilities().missing(shape).is_none()
-}
-
 fn has_vms(agent: &Agent) -> bool {
     agent.spec.runs_virtual_machines()
-}
-
-fn has_feature(agent: &Agent, name: &str) -> bool {
-    agent.spec.effective_capabilities().features.contains(name)
 }

@@ -36,7 +36,7 @@ pub(crate) struct VolumeTable {
     snapshot_names: OrdMap<SnapshotName, Uuid>,
     /// The key of each snapshot's checkpoint, with the snapshot.
     pub(super) snapshot_checkpoints: OrdSet<(String, Uuid)>,
-    /// The same for the heads of volumes.
+    /// The key of each volume's head, with the volume.
     pub(super) heads: OrdSet<(String, VolumeId)>,
     /// The volumes and snapshots that have damage.
     pub(super) damaged: OrdSet<Uuid>,
@@ -57,17 +57,19 @@ pub(crate) struct Stored {
     pub(crate) bytes: u64,
 }
 
+/// The volumes that are pinned to one agent.
 #[derive(Clone, Debug, Default, PartialEq)]
 struct Pinned {
     ids: OrdSet<VolumeId>,
     bytes: u64,
-    /// The same volumes, by the time since which the store may lack their writes.
+    /// The attached volumes, by the time since which the store may lack their writes.
     attached: OrdSet<(Timestamp, VolumeId)>,
+    /// The detached volumes, in the same order.
     detached: OrdSet<(Timestamp, VolumeId)>,
 }
 
 impl Pinned {
-    fn by_age(&mut self, volume: &Volume) -> &mut OrdSet<(Timestamp, VolumeId)> {
+    fn by_age_mut(&mut self, volume: &Volume) -> &mut OrdSet<(Timestamp, VolumeId)> {
         if volume.attached.is_some() { &mut self.attached } else { &mut self.detached }
     }
 }
@@ -326,7 +328,7 @@ impl State {
         if let Some(pin) = &volume.pin {
             let pinned = table.pinned.entry(pin.agent.clone()).or_default();
             pinned.ids.insert(volume.id);
-            pinned.by_age(&volume).insert(age_entry(&volume, pin));
+            pinned.by_age_mut(&volume).insert(age_entry(&volume, pin));
             // A damaged snapshot may have any size. Its digest is checked after it is loaded.
             pinned.bytes = pinned.bytes.wrapping_add(volume.size_bytes);
         }
@@ -356,7 +358,7 @@ impl State {
             && let Some(pinned) = table.pinned.get_mut(&pin.agent)
         {
             pinned.ids.remove(id);
-            pinned.by_age(&old).remove(&age_entry(&old, pin));
+            pinned.by_age_mut(&old).remove(&age_entry(&old, pin));
             pinned.bytes = pinned.bytes.wrapping_sub(old.size_bytes);
             if pinned.ids.is_empty() {
                 table.pinned.remove(&pin.agent);

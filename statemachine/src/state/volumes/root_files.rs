@@ -19,10 +19,10 @@ pub(crate) enum RootFiles {
 }
 
 impl RootFiles {
-    pub(crate) fn of(spec: &SharedSpec) -> Self {
+    pub(crate) fn from_spec(spec: &SharedSpec) -> Self {
         if spec.mounts().iter().any(|mount| mount.kind == VolumeKind::Disk) {
             Self::Disk
-        } else if spec.options().save_memory.is_some() {
+        } else if spec.options().saves_memory() {
             Self::MachineVolume
         } else {
             Self::Agent
@@ -35,11 +35,11 @@ impl State {
     pub fn volume_with_root(&self, sandbox: &Sandbox) -> Option<&Volume> {
         let volume = self.machine_volume(sandbox)?;
         let has_root = self.cluster_version() >= KEPT_FILES_SINCE
-            && RootFiles::of(&sandbox.spec.template) == RootFiles::MachineVolume;
+            && RootFiles::from_spec(&sandbox.spec.template) == RootFiles::MachineVolume;
         (has_root && volume.has_data() && volume.discarded.is_none()).then_some(volume)
     }
 
-    /// The same, if no container is running or starting on it.
+    /// The [volume with its root](Self::volume_with_root), if no container is running or starting on it.
     pub fn root_at_rest(&self, sandbox: &Sandbox) -> Option<&Volume> {
         let is_live = matches!(sandbox.status.phase, Phase::Allocated | Phase::Running | Phase::Lost);
         self.volume_with_root(sandbox).filter(|_| !is_live)
@@ -68,7 +68,7 @@ impl State {
     pub fn needs_commit(&self, sandbox: &Sandbox) -> bool {
         self.cluster_version() >= KEPT_FILES_SINCE
             && sandbox.status.phase == Phase::Running
-            && RootFiles::of(&sandbox.spec.template) == RootFiles::Agent
+            && RootFiles::from_spec(&sandbox.spec.template) == RootFiles::Agent
             && self.holder_offers(sandbox, Capabilities::KEEP_FILES)
     }
 

@@ -277,7 +277,7 @@ fn add_for(number: usize, other: usize) -> Command {
 fn box_of(number: usize) -> CreateSandbox {
     let mut create = create(&format!("box-{number}"));
     create.spec.request_id = format!("box-{number}").parse().unwrap();
-    create.labels = [(SshKeyId::LABEL, key(number).id().to_string())].into();
+    create.labels = [(sandkeeper_vocabulary::labels::SSH_KEY, key(number).id().to_string())].into();
     CreateSandbox { wait: Some(60 * SECOND), ..create }
 }
 
@@ -327,6 +327,9 @@ fn new_labels_keep_the_owner_of_a_box() {
         let update = SandboxUpdate { labels: Some(labels), ..SandboxUpdate::default() };
         world.must(Command::UpdateSandbox { target: by_name("box-1"), update });
         let labels = &world.state.sandbox_named(&name("box-1")).unwrap().status.labels;
-        assert_eq!((labels.len(), labels.get(SshKeyId::LABEL)), (count + 1, Some("0000000000000001")));
+        assert_eq!(
+            (labels.len(), labels.get(sandkeeper_vocabulary::labels::SSH_KEY)),
+            (count + 1, Some("0000000000000001"))
+        );
     }
 }

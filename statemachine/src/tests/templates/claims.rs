@@ -86,7 +86,7 @@ fn the_instances_of_a_backup_are_kept_and_never_claimed() {
     let old = world.in_phase(Phase::Running).remove(0);
     world.must(Command::RestoreCluster { cluster_id: uuid::Uuid::from_u128(0xc2) });
     assert_eq!(start_of(&world.created(from("py", "mine"))), TemplateStart::Missed);
-    assert_eq!(world.keep_house(), 0);
+    assert_eq!(world.run_housekeeping(), 0);
     world.must(Command::ConfirmRestore);
     world.settle();
     let kept = world.state.sandbox(&old.id).unwrap();

@@ -41,7 +41,7 @@ impl World {
     /// The phase of `web` after this many seconds, and the seconds until its expiry.
     fn web_after(&mut self, seconds: i64) -> (&'static str, Option<i64>) {
         self.wait(seconds);
-        self.keep_house();
+        self.run_housekeeping();
         let chunks = self.state.snapshot_chunks().map(Ok::<_, Infallible>);
         assert!(State::from_snapshot_chunks(chunks).unwrap() == self.state);
         let Some(web) = self.state.sandbox_named(&name("web")) else { return ("gone", None) };

@@ -102,7 +102,8 @@ fn jobs_run_in_order_keep_their_first_result_and_clean_up() {
     assert_eq!((world.queue(), world.state.jobs().len()), ([0, 0, 1, 1], 1));
     world.wait(2);
     world.settle();
-    assert_eq!((world.state.sandbox_count(), world.state.job_bytes(&label("default"))), (0, (0, 0)));
+    assert_eq!(world.state.sandbox_count(), 0);
+    assert_eq!(world.state.job_bytes(&label("default")), state::TableBytes { total: 0, own: 0 });
 }
 
 #[test]
@@ -142,7 +143,7 @@ fn a_job_fails_when_its_sandbox_cannot_finish_it() {
         assert!(result.error.contains(error), "{result:?}");
         assert_eq!(result.verdict == Verdict::MemoryLimit, error == "out of memory");
         drop(world.give(Command::ConfirmRestore));
-        world.keep_house();
+        world.run_housekeeping();
         assert!(world.state.sandboxes().all(|sandbox| sandbox.status.phase == Phase::Terminating), "{error}");
     }
 }
@@ -159,7 +160,7 @@ fn a_job_waits_two_minutes_for_its_lost_agent() {
     for _ in 0..2 {
         world.must(lose_agent());
         world.wait(119);
-        world.keep_house();
+        world.run_housekeeping();
         world.must(job_agent("a1", 2));
         assert_eq!(world.report_all(Phase::Lost, &running()), 2);
     }
@@ -168,10 +169,10 @@ fn a_job_waits_two_minutes_for_its_lost_agent() {
 
     world.must(lose_agent());
     world.wait(119);
-    world.keep_house();
+    world.run_housekeeping();
     world.wait(2);
     assert!(world.state.next_deadline().unwrap() <= world.now);
-    world.keep_house();
+    world.run_housekeeping();
     assert_eq!(world.result(&abandoned).unwrap().error, "its sandbox is lost: agent a1 is lost");
     assert_eq!(world.in_phase(Phase::Terminating).len(), 2);
 }
@@ -195,7 +196,7 @@ fn a_job_that_never_starts_is_found_by_a_repeated_submit() {
     let mut world = judge(1);
     let [broken, starved] = ["1", "2"].map(|id| world.submitted(create("job"), id));
     world.wait(61);
-    world.keep_house();
+    world.run_housekeeping();
     world.report_all(Phase::Allocated, &ReportedState::StartFailed { reason: "no such image".into() });
     assert!(world.result(&starved).unwrap().error.contains("waited too long"));
     assert_eq!(world.result(&broken).unwrap().error, "its sandbox failed: no such image");

@@ -148,7 +148,7 @@ impl World {
     /// Runs housekeeping and well-behaved agents until nothing changes.
     fn settle(&mut self) {
         for _ in 0..100 {
-            let rounds = self.keep_house();
+            let rounds = self.run_housekeeping();
             let gone = self.report_all(Phase::Terminating, &ReportedState::Absent);
             if rounds + gone + self.report_all(Phase::Allocated, &running()) == 0 {
                 return;

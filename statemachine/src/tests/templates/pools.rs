@@ -50,11 +50,11 @@ fn a_broken_template_backs_off_and_reports_why() {
     world.must(define("py", spec("missing"), 3, 3));
     let failed = ReportedState::StartFailed { reason: "no such program".into() };
     for (failures, started, pause) in [(1, 3, 1), (2, 1, 2), (3, 1, 4)] {
-        world.keep_house();
+        world.run_housekeeping();
         assert_eq!(world.report_all(Phase::Allocated, &failed), started);
         let pool = world.pool("py");
         assert_eq!((pool.failures, &*pool.problem), (failures, "a warm instance failed: no such program"));
-        assert_eq!((world.keep_house(), world.state.next_deadline()), (0, pool.retry_at));
+        assert_eq!((world.run_housekeeping(), world.state.next_deadline()), (0, pool.retry_at));
         world.wait(pause);
         world.now = world.now.plus(1_000);
     }
@@ -118,7 +118,11 @@ fn instances_are_evicted_for_a_create_and_do_not_take_its_capacity_back() {
     let victims = world.in_phase(Phase::Terminating);
     assert_eq!(victims.len(), 2);
     world.must(report(&victims[0], ReportedState::Absent));
-    assert_eq!(world.keep_house(), 0, "the freed memory would fit an instance, and is kept for the create");
+    assert_eq!(
+        world.run_housekeeping(),
+        0,
+        "the freed memory would fit an instance, and is kept for the create"
+    );
     world.settle();
     assert_eq!(world.named("big").status.phase, Phase::Running);
     assert!(world.pool("py").ready == 2 && world.pool("py").problem.contains("insufficient free memory"));
@@ -146,10 +150,10 @@ fn a_drain_moves_the_pool_and_a_sandbox_into_a_full_fleet() {
         deadline: None,
         terminate: false,
     });
-    world.keep_house();
+    world.run_housekeeping();
     assert_eq!(world.named("service").status.generation, 1, "it runs until its new capacity is free");
     world.report_all(Phase::Terminating, &ReportedState::Absent);
-    world.keep_house();
+    world.run_housekeeping();
     world.must(report(&world.named("service"), ReportedState::Absent));
     world.settle();
     assert_eq!(world.state.held_by(&agent_id("a1")).count(), 0);

@@ -34,7 +34,7 @@ fn a_pool_is_never_empty_even_in_a_full_cluster_or_quota() {
         let mut world = updated(world);
         assert_eq!(world.next_claim(), ("old".into(), true));
         for _ in 0..10 {
-            world.keep_house();
+            world.run_housekeeping();
             assert!(world.pool("py").ready >= least && world.next_claim().1, "{:?}", world.pool("py"));
             world.report_all(Phase::Terminating, &ReportedState::Absent);
             world.report_all(Phase::Allocated, &running());
@@ -71,9 +71,9 @@ fn outdated_instances_are_never_claimed_once_their_rollout_has_ended() {
 fn the_old_pool_outlasts_failing_instances_until_a_new_one_is_ready() {
     let mut world = updated(cluster(10));
     for _ in 0..3 {
-        world.keep_house();
+        world.run_housekeeping();
         world.report_all(Phase::Allocated, &ReportedState::StartFailed { reason: "no such program".into() });
-        world.keep_house();
+        world.run_housekeeping();
         world.report_all(Phase::Terminating, &ReportedState::Absent);
         assert_eq!((world.rolls_out(), world.next_claim()), (false, ("old".into(), true)));
         let pool = world.pool("py");
@@ -84,7 +84,7 @@ fn the_old_pool_outlasts_failing_instances_until_a_new_one_is_ready() {
     withdrawn.must(update("py", None, None));
     assert_eq!(withdrawn.next_claim(), ("new".into(), false));
 
-    world.keep_house();
+    world.run_housekeeping();
     world.report_all(Phase::Allocated, &running());
     assert_eq!(world.next_claim(), ("new".into(), true));
 }
@@ -98,7 +98,7 @@ fn the_old_pool_outlasts_a_specification_that_no_agent_can_run() {
     std::sync::Arc::make_mut(&mut unplaceable.instance.template).pool = label("nowhere");
     world.must(update("py", Some(unplaceable), None));
     for _ in 0..5 {
-        world.keep_house();
+        world.run_housekeeping();
         world.report_all(Phase::Terminating, &ReportedState::Absent);
         world.now = world.now.plus(60 * SECOND);
     }

@@ -68,7 +68,7 @@ fn without_a_store_nothing_that_needs_a_checkpoint_is_accepted() {
         assert!(world.rejects(command).starts_with("NO_VOLUME_STORE"));
     }
     world.must(drain("a1", false));
-    world.keep_house();
+    world.run_housekeeping();
     assert_eq!(world.place_of("web"), "RUNNING a1", "it has nowhere to go");
 }
 

@@ -11,18 +11,18 @@ fn a_drain_waits_for_the_store_until_it_returns_or_the_deadline_forces_a_stop() 
         world.must(drain("a1", false));
         for store in [StoreStatus::Unchecked, StoreStatus::Unavailable("the store is down".into())] {
             world.around.store = store;
-            world.keep_house();
+            world.run_housekeeping();
             assert_eq!(world.sandbox("box").status.phase_name(), "RUNNING");
         }
         assert!(world.explained("box").contains("cannot move now: the store is down"));
 
         let mut forced = world.clone();
         forced.must(drain("a1", true));
-        forced.keep_house();
+        forced.run_housekeeping();
         assert_eq!(forced.place_of("box"), "PENDING a1");
 
         world.around.store = StoreStatus::Available;
-        world.keep_house();
+        world.run_housekeeping();
         assert_eq!(world.sandbox("box").status.phase_name(), moving);
     }
 }
@@ -33,7 +33,7 @@ fn a_sandbox_without_volumes_moves_while_the_store_is_down() {
     world.launch(recreated(create("web")));
     world.around.store = StoreStatus::Unavailable("the store is down".into());
     world.must(drain("a1", false));
-    world.keep_house();
+    world.run_housekeeping();
     assert_eq!(world.sandbox("web").status.agent, Some(agent_id("a2")));
 }
 
@@ -47,7 +47,7 @@ fn draining(creates: impl IntoIterator<Item = CreateSandbox>, other: AgentSpec) 
     }
     world.must(Command::RegisterAgent(Box::new(other)));
     world.must(drain("a1", false));
-    world.keep_house();
+    world.run_housekeeping();
     world
 }
 
@@ -68,7 +68,7 @@ fn a_moving_sandbox_keeps_its_destination_from_other_moves_and_from_creates() {
             world.rejects(make(with_memory(create("new"), 1))).contains("1 with insufficient free memory")
         );
         world.around.reservations = Reservations::default();
-        world.keep_house();
+        world.run_housekeeping();
     }
 
     let mut cancelled = world.clone();
@@ -104,7 +104,7 @@ fn only_an_agent_that_reaches_the_store_gets_volumes_to_download() {
     world.must(make(with_mount("copy", "clone", "/data")));
     for access in [StoreStatus::Unchecked, StoreStatus::Unavailable("it is not mounted".into())] {
         world.around.store_access.insert(agent_id("a2"), access);
-        world.keep_house();
+        world.run_housekeeping();
         for (text, place) in [("box", "RUNNING a1"), ("copy", "PENDING -")] {
             assert_eq!(world.place_of(text), place);
             assert!(world.explained(text).contains("no agent with capacity can use the volume store"));
@@ -114,6 +114,6 @@ fn only_an_agent_that_reaches_the_store_gets_volumes_to_download() {
     assert_eq!(world.place_of("empty"), "ALLOCATED a2");
 
     world.around.store_access.insert(agent_id("a2"), StoreStatus::Available);
-    world.keep_house();
+    world.run_housekeeping();
     assert_eq!([world.place_of("box"), world.place_of("copy")], ["PENDING a1", "ALLOCATED a2"]);
 }

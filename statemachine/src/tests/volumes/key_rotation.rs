@@ -100,7 +100,7 @@ fn an_authority_lasts_as_long_as_the_memory_that_trusts_it() {
     world.must(rotate("second"));
     world.must(from_template("new"));
     assert_eq!((world.trusted_by("new"), world.memory_of("new")), ("second".into(), None));
-    world.keep_house();
+    world.run_housekeeping();
     world.must(suspend("box"));
     world.save("box", "k2");
     for command in [rotate("third"), fork("box", "copy"), resume("box")] {

@@ -18,7 +18,7 @@ fn a_stop_frees_everything_and_the_sandbox_starts_elsewhere_only_after_its_final
 
     world.must(Command::CordonAgent { agent: agent_id("a1"), reason: String::new() });
     world.must(start("web"));
-    world.keep_house();
+    world.run_housekeeping();
     assert_eq!(world.place_of("web"), "PENDING -");
     assert_snapshot!(world.explained("web"), @r#"The sandbox is pending. Volume web.home is pinned to agent a1 until its final checkpoint is recorded. ["follow the upload: sandkeeper volume get web.home"]"#);
     world.upload("web.home", "c1");
@@ -89,16 +89,16 @@ fn a_drain_moves_sandboxes_with_volumes_only_as_far_as_there_is_capacity_and_nev
     let small = AgentSpec { disk_bytes: Some(7 * GIB), ..volume_agent("a3", 4) };
     world.must(Command::RegisterAgent(Box::new(small)));
     world.must(drain("a1", false));
-    world.keep_house();
+    world.run_housekeeping();
     let (moved, left) = if world.place_of("one") == "RUNNING a1" { ("two", "one") } else { ("one", "two") };
     assert_eq!((world.place_of(moved), world.place_of(left)), ("PENDING a1".into(), "RUNNING a1".into()));
     world.hear(moved, ReportedState::Absent);
     world.upload(&format!("{moved}.home"), "c1");
-    world.keep_house();
+    world.run_housekeeping();
     assert_eq!((world.place_of(moved), world.place_of(left)), ("ALLOCATED a3".into(), "RUNNING a1".into()));
 
     world.must(drain("a1", true));
-    world.keep_house();
+    world.run_housekeeping();
     world.hear(left, ReportedState::Absent);
     world.upload(&format!("{left}.home"), "c2");
     assert_eq!(world.place_of(left), "PENDING -");
@@ -156,7 +156,7 @@ fn auto_recreate_waits_for_the_agent_if_there_is_no_checkpoint() {
     assert_snapshot!(world.explained("web"), @r#"Agent a1 is not sending heartbeats. Volume web.home has no checkpoint, so the sandbox can restart only there. ["bring agent a1 back: sandboxes that still run there return to RUNNING", "if the agent is permanently shut down, remove it and reset the sandbox: sandkeeper agents remove a1 --fenced --discard-volumes; sandkeeper reset web"]"#);
     world.must(Command::RecoverSandbox { sandbox_id: world.sandbox("web").id.clone(), generation: 1 });
     world.now = world.now.plus(3_600 * SECOND);
-    world.keep_house();
+    world.run_housekeeping();
     assert_eq!(world.place_of("web"), "PENDING -");
     world.must(Command::RegisterAgent(Box::new(volume_agent("a1", 4))));
     assert_eq!(world.place_of("web"), "ALLOCATED a1");
@@ -172,14 +172,14 @@ fn an_agent_that_dies_during_the_final_upload_strands_only_manual_sandboxes() {
     world.must(drain("a1", false));
     for text in ["auto", "manual"] {
         world.upload(&format!("{text}.home"), text);
-        world.keep_house();
+        world.run_housekeeping();
         world.hear(text, ReportedState::Absent);
     }
     world.must(lose("a1"));
-    world.keep_house();
+    world.run_housekeeping();
     assert_eq!(world.place_of("auto"), "PENDING -");
     world.now = world.now.plus(61 * SECOND);
-    world.keep_house();
+    world.run_housekeeping();
     assert_eq!(
         (world.place_of("auto"), world.place_of("manual")),
         ("ALLOCATED a2".into(), "PENDING -".into())
@@ -189,7 +189,7 @@ fn an_agent_that_dies_during_the_final_upload_strands_only_manual_sandboxes() {
     assert_snapshot!(world.rejects(Command::RegisterAgent(Box::new(wiped))), @"FAILED_PRECONDITION: agent a1 is lost and still has 1 pinned volume under a different ledger; if its disk is gone, run `agents remove a1 --discard-volumes`, or give this agent another --agent-id");
     assert_snapshot!(world.rejects(Command::RemoveAgent { agent: agent_id("a1"), fenced: true }), @"FAILED_PRECONDITION: agent a1 has 1 pinned volume whose newest data may exist only there (see `sandkeeper volume list -A`); bring the agent back, or use --discard-volumes to continue from the last checkpoints");
     world.must(Command::RemoveAgentDiscardingVolumes { agent: agent_id("a1"), fenced: false });
-    world.keep_house();
+    world.run_housekeeping();
     assert_eq!(world.place_of("manual"), "ALLOCATED a2");
 }
 
@@ -268,11 +268,11 @@ fn a_drain_reserves_capacity_for_a_sandbox_that_it_stopped() {
     world.launch(create("plain"));
     world.must(Command::UncordonAgent(agent_id("a2")));
     world.must(drain("a1", false));
-    world.keep_house();
+    world.run_housekeeping();
     let update =
         SandboxUpdate { failure_policy: Some(FailurePolicy::AutoRecreate), ..SandboxUpdate::default() };
     world.must(Command::UpdateSandbox { target: by_name("plain"), update });
-    world.keep_house();
+    world.run_housekeeping();
     world.hear("web", ReportedState::Absent);
     world.upload("web.home", "c1");
     assert_eq!(

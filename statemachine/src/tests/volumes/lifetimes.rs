@@ -18,7 +18,7 @@ impl World {
     /// Each sandbox with its phase, this many seconds later.
     fn phases_after(&mut self, seconds: i64) -> String {
         self.now = self.now.plus(seconds * SECOND);
-        self.keep_house();
+        self.run_housekeeping();
         for phase in [Phase::Stopping, Phase::Terminating] {
             self.report_all(phase, &ReportedState::Absent);
         }

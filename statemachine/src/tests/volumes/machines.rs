@@ -36,7 +36,7 @@ fn a_drain_lets_a_save_finish_and_a_late_resume_restores_it() {
     world.launch(with_image(with_home("box")));
     world.must(suspend("box"));
     world.must(drain("a1", false));
-    world.keep_house();
+    world.run_housekeeping();
     world.must(resume("box"));
     assert_eq!(world.sandbox("box").status.phase_name(), "SUSPENDED");
     world.save("box", "k1");
@@ -162,7 +162,7 @@ fn a_machine_that_is_paused_at_its_expiry_survives_a_failed_restore() {
     world.must(resume("box"));
     world.hear("box", ReportedState::StartFailed { reason: "the store is down".into() });
     world.now = world.now.plus(51 * SECOND);
-    world.keep_house();
+    world.run_housekeeping();
     let status = world.sandbox("box").status.clone();
     assert_eq!(
         (status.is_saved(), status.expire_time, world.memory_of("box")),
@@ -200,24 +200,24 @@ fn a_drain_moves_a_running_machine_with_its_memory_if_another_agent_can_restore_
     world.launch(with_image(with_home("box")));
     world.must(drain("a1", false));
     let mut upgraded = world.clone();
-    world.keep_house();
+    world.run_housekeeping();
     let mut full = world.clone();
     world.save("box", "k1");
     assert_eq!((world.place_of("box"), world.memory_of("box")), ("ALLOCATED a2".into(), Some("k1".into())));
     world.must(Command::UncordonAgent(agent_id("a1")));
     world.must(drain("a2", false));
-    world.keep_house();
+    world.run_housekeeping();
     assert_eq!(world.memory_of("box"), Some("k1".into()), "a restore is waited for");
 
     upgraded.must(Command::RegisterAgent(Box::new(vm_agent("a2", "q10"))));
-    upgraded.keep_house();
+    upgraded.run_housekeeping();
     assert_eq!(upgraded.place_of("box"), "PENDING a1", "it restarts");
 
     full.hear("box", ReportedState::SaveFailed { reason: "disk full".into() });
-    full.keep_house();
+    full.run_housekeeping();
     assert_eq!(full.place_of("box"), "RUNNING a1");
     full.now = full.now.plus(31 * SECOND);
-    full.keep_house();
+    full.run_housekeeping();
     full.save("box", "k1");
     assert_eq!((full.place_of("box"), full.memory_of("box")), ("ALLOCATED a2".into(), Some("k1".into())));
 }
@@ -230,7 +230,7 @@ fn a_drain_restarts_a_machine_if_the_other_agent_lacks_one_of_its_agents_cpu_lev
     world.must(Command::RegisterAgent(Box::new(newer)));
     world.launch(with_image(with_home("box")));
     world.must(drain("a1", false));
-    world.keep_house();
+    world.run_housekeeping();
     assert_eq!(world.place_of("box"), "PENDING a1");
 }
 
@@ -319,7 +319,7 @@ fn a_resume_that_waits_in_vain_keeps_the_saved_memory() {
             world.must(suspend("box"));
         } else {
             world.now = world.now.plus(2 * SECOND);
-            world.keep_house();
+            world.run_housekeeping();
         }
         assert_eq!(
             (world.sandbox("box").status.phase_name(), world.memory_of("box")),

@@ -50,14 +50,14 @@ impl World {
     }
 
     pub(super) fn build_snapshot(&mut self, key: &str) {
-        self.keep_house();
+        self.run_housekeeping();
         let golden = self.instance(true).unwrap();
         assert_eq!((self.snapshot_status(), self.instance(false)), (Some(MemorySnapshot::Building), None));
         self.hear(&golden, running());
         assert!(self.sandbox(&golden).status.is_suspended());
         self.save(&golden, key);
         assert_eq!(self.snapshot_status(), Some(MemorySnapshot::Ready));
-        self.keep_house();
+        self.run_housekeeping();
     }
 }
 
@@ -77,7 +77,7 @@ fn a_template_boots_once_and_its_sandboxes_are_restored() {
         name: name("dev"),
         action: TemplateAction::Delete,
     })));
-    world.keep_house();
+    world.run_housekeeping();
     assert_eq!((world.instance(true), world.memory_of("missed")), (None, Some("k1".into())));
 }
 
@@ -100,7 +100,7 @@ fn a_damaged_or_incompatible_snapshot_is_built_again() {
     world.must(from_template("booted"));
     assert_eq!((world.place_of("booted"), world.memory_of("booted")), ("ALLOCATED a1".into(), None));
     world.must(Command::RegisterAgent(Box::new(vm_agent("a2", "q10"))));
-    world.keep_house();
+    world.run_housekeeping();
     assert!(world.instance(true).is_some_and(|new| Some(new) != old));
 }
 
@@ -108,7 +108,7 @@ fn a_damaged_or_incompatible_snapshot_is_built_again() {
 fn memory_of_a_machine_that_never_ran_is_not_recorded() {
     let mut world = vm_cluster();
     world.must(define(template_spec(SandboxOptions::default()), 0));
-    world.keep_house();
+    world.run_housekeeping();
     world.hear(&world.instance(true).unwrap(), saved("k1"));
     assert_eq!((world.instance(true), world.state.volume_count()), (None, 0));
 }
@@ -118,7 +118,7 @@ fn containers_and_templates_that_opt_out_have_no_snapshot() {
     let opt_out = SandboxOptions { no_memory_snapshot: Some(()), ..SandboxOptions::default() };
     for (mut world, options) in [(vm_cluster(), opt_out), (cluster(), SandboxOptions::default())] {
         world.must(define(template_spec(options), 1));
-        world.keep_house();
+        world.run_housekeeping();
         assert!(
             world.snapshot_status().is_none()
                 && world.instance(true).is_none()
@@ -135,7 +135,7 @@ fn an_instance_moves_to_the_namespace_that_claims_it() {
     let mut spec = template_spec(SandboxOptions::default());
     spec.instance.home = Some(OwnedVolume { size_bytes: None, from: Some(label("dotfiles")) });
     world.must(define(spec, 1));
-    world.keep_house();
+    world.run_housekeeping();
     world.hear(&world.instance(false).unwrap(), running());
     for (text, is_claimed) in [("team/warm", true), ("team/cold", false)] {
         world.must(from_template(text));

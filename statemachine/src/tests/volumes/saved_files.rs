@@ -111,7 +111,7 @@ fn a_drain_is_no_pause() {
     {
         world.must(command);
     }
-    world.keep_house();
+    world.run_housekeeping();
     world.save("box", "k2");
     assert_eq!(
         (world.place_of("box"), world.sandbox("box").status.expire_time),

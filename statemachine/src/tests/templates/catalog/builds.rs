@@ -91,7 +91,7 @@ fn a_build_fails_with_its_agent_a_restore_or_a_cancel() {
         world.must(command);
         assert_eq!(world.build_record(1).result().is_none(), why.ends_with("lost"));
         world.wait(121);
-        world.keep_house();
+        world.run_housekeeping();
         world.must(finish(1, Ok(&[2])));
         assert!(world.build_failure(1).contains(why), "{}", world.build_failure(1));
         assert_eq!(world.state.templates().len(), 0);

@@ -156,7 +156,7 @@ fn a_template_without_a_pool_gets_its_golden_instance_among_many() {
     for (name, spec) in [("a", spec_of("app")), ("b", spec_of("app")), ("saving", saving)] {
         world.must(define(name, spec, 0, 0));
     }
-    world.keep_house();
+    world.run_housekeeping();
     assert_eq!(world.state.sandboxes().filter(|sandbox| sandbox.spec.template.is_golden()).count(), 1);
 }
 

@@ -23,7 +23,7 @@ fn held(expiry: Option<Expiry>) -> World {
 
 fn pass(world: &mut World, seconds: i64) {
     world.wait(seconds);
-    world.keep_house();
+    world.run_housekeeping();
 }
 
 #[test]

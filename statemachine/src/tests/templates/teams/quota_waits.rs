@@ -73,10 +73,10 @@ fn a_raised_quota_starts_jobs_and_the_rest_time_out() {
     let jobs = [100; 3].map(|bytes| job(&mut world, bytes));
     world.must(memory_quota(200));
     assert_eq!(world.state.next_deadline(), Some(world.state.last_time()));
-    world.keep_house();
+    world.run_housekeeping();
     assert_eq!(jobs.each_ref().map(|id| waits(&world, id)), [false, false, true]);
     world.wait(61);
-    world.keep_house();
+    world.run_housekeeping();
     assert!(world.result(&jobs[2]).unwrap().error.contains("waited too long for quota"));
 }
 
@@ -134,7 +134,7 @@ fn warm_instances_give_up_their_quota_and_a_shared_one_is_not_claimed_beyond_it(
     world.must(define("platform/py", warm, 1, 1));
     world.settle();
     let id = world.submitted(from_platform("py", "a/job"), "1");
-    world.keep_house();
+    world.run_housekeeping();
     assert_eq!((waits(&world, &id), world.state.count_in(Phase::Terminating)), (true, 1));
     world.settle();
     assert_eq!((waits(&world, &id), world.pool("a/py").ready), (false, 2));
@@ -148,10 +148,10 @@ fn a_create_that_waits_in_vain_leaves_nothing_and_can_be_repeated() {
     for _ in 0..2 {
         let id = world.created(queued("a/late", 100)).id.clone();
         world.wait(49);
-        world.keep_house();
+        world.run_housekeeping();
         assert_eq!(world.created(CreateSandbox { queue: None, ..queued("a/late", 100) }).id, id);
         world.wait(2);
-        world.keep_house();
+        world.run_housekeeping();
         assert_eq!(world.state.usage(&label("a")), before);
     }
 }
