@@ -41,7 +41,7 @@ impl Charges {
     fn remove(&mut self, namespace: Option<Label>, ticket: u64) -> Option<Weak<dyn Holder>> {
         let Entry::Occupied(mut entry) = self.by_namespace.entry(namespace) else { return None };
         let held = entry.get_mut();
-        let (amount, holder) = held.by_ticket.remove(&ticket)?;
+        let Holding { amount, holder } = held.by_ticket.remove(&ticket)?;
         held.total -= amount;
         self.total -= amount;
         if held.by_ticket.is_empty() {
@@ -55,8 +55,14 @@ impl Charges {
 #[derive(Debug, Default)]
 struct Held {
     total: usize,
-    /// Amounts and their holders, oldest first.
-    by_ticket: BTreeMap<u64, (usize, Weak<dyn Holder>)>,
+    /// Oldest first.
+    by_ticket: BTreeMap<u64, Holding>,
+}
+
+#[derive(Debug)]
+struct Holding {
+    amount: usize,
+    holder: Weak<dyn Holder>,
 }
 
 impl Budget {
@@ -92,7 +98,7 @@ impl Budget {
             charges.by_namespace.iter().filter(|(name, held)| name.is_some() || held.total > reserve);
         let (namespace, held) = exposed.max_by_key(|(_, held)| held.total)?;
         let namespace = namespace.clone();
-        let oldest = *held.by_ticket.first_key_value()?.0;
+        let oldest = *held.by_ticket.keys().next()?;
         charges.remove(namespace, oldest)
     }
 
@@ -132,7 +138,7 @@ impl Charge {
         }
         if amount > 0 {
             let held = charges.by_namespace.entry(self.namespace.clone()).or_default();
-            held.by_ticket.insert(self.ticket, (amount, Weak::clone(&self.holder)));
+            held.by_ticket.insert(self.ticket, Holding { amount, holder: Weak::clone(&self.holder) });
             held.total += amount;
             charges.total += amount;
         }

@@ -2,8 +2,7 @@
 
 use bytes::Bytes;
 
-/// A message starts with a compression flag and a big-endian length of four bytes.
-pub(super) const PREFIX_BYTES: usize = 5;
+use crate::rpcs::PREFIX_BYTES;
 
 /// Why a body cannot be split any further.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

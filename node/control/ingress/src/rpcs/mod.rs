@@ -8,6 +8,9 @@ use std::sync::LazyLock;
 
 use sandkeeper_proto::rpc::{self, Callers, Limit, Rpc};
 
+/// A gRPC message starts with a compression flag and a big-endian length of four bytes.
+pub const PREFIX_BYTES: usize = 5;
+
 /// The methods of gRPC's own services, which anybody may call, and whether their request and response are streams.
 const STANDARD: [(&str, bool, bool); 4] = [
     ("/grpc.health.v1.Health/Check", false, false),
