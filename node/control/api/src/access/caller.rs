@@ -4,7 +4,7 @@ use std::fmt;
 use std::sync::Arc;
 
 use sandkeeper_pki::CertificateInfo;
-use sandkeeper_statemachine::Principal;
+use sandkeeper_statemachine::{AgentId, Principal};
 use tonic::Request;
 
 /// The identity of a caller. The authorization layer adds it to the extensions of every request that it admits.
@@ -26,6 +26,11 @@ impl Caller {
     pub(crate) fn from_request<T>(request: &Request<T>) -> Self {
         request.extensions().get::<Self>().cloned().unwrap_or_default()
     }
+}
+
+/// Whether the holder of a certificate may act as this agent.
+pub(crate) fn speaks_for(certificate: &CertificateInfo, agent: &AgentId) -> bool {
+    certificate.identity.as_ref().is_some_and(|identity| identity.speaks_for(agent.as_str()))
 }
 
 impl fmt::Display for Caller {

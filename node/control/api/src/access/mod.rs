@@ -25,7 +25,7 @@ mod policy;
 mod presented;
 mod subject;
 
-pub(crate) use caller::Caller;
+pub(crate) use caller::{Caller, speaks_for};
 pub(crate) use gate::{Denial, Gate};
 pub(crate) use layer::AccessLayer;
 pub use presented::{ACTING_NAMESPACE_KEY, ACTOR_KEY, MAX_ACTOR_BYTES};

@@ -72,20 +72,19 @@ impl Rule {
 
     /// Checks an authenticated caller's role. An anonymous caller exists only in an open cluster, which allows everything.
     pub(super) fn check(self, caller: &Caller) -> Result<(), Rejection> {
-        let (member_of, name, role): (&[Callers], _, _) = match caller {
+        let (member_of, name): (&[Callers], _) = match caller {
             Caller::Anonymous => return Ok(()),
-            Caller::Agent(_) => (&[Callers::Agents], "agent", None),
-            Caller::Node(_) => (&[Callers::Nodes], "node", None),
-            Caller::Client(principal) => (
-                groups(principal.role, principal.namespace.is_some()),
-                principal.role.as_str(),
-                Some(principal.role),
-            ),
+            Caller::Agent(_) => (&[Callers::Agents], "agent"),
+            Caller::Node(_) => (&[Callers::Nodes], "node"),
+            Caller::Client(principal) => {
+                (groups(principal.role, principal.namespace.is_some()), principal.role.as_str())
+            }
         };
         if self.admits(member_of) {
             return Ok(());
         }
         let method = self.path.rsplit('/').next().unwrap_or(self.path);
+        let role = if let Caller::Client(principal) = caller { Some(principal.role) } else { None };
         let hint = match role {
             Some(Role::Gateway) if self.admits(groups(Role::User, true)) => {
                 format!(" without the metadata {ACTING_NAMESPACE_KEY}")

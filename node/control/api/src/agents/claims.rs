@@ -5,7 +5,7 @@ use sandkeeper_statemachine::AgentId;
 use tonic::Status;
 use tracing::warn;
 
-use crate::access::Caller;
+use crate::access::{Caller, speaks_for};
 use crate::services::status::Problem;
 
 /// Checks the id in a hello. Returns whether a certificate proves it.
@@ -29,6 +29,5 @@ pub(super) fn may_join(caller: &Caller, agent: &AgentId, certified: bool) -> boo
 }
 
 fn proves(caller: &Caller, agent: &AgentId) -> bool {
-    let Caller::Agent(certificate) = caller else { return false };
-    certificate.identity.as_ref().is_some_and(|identity| identity.speaks_for(agent.as_str()))
+    matches!(caller, Caller::Agent(certificate) if speaks_for(certificate, agent))
 }

@@ -24,8 +24,11 @@ pub const MAX_DEADLINE: Duration = Duration::from_hours(24);
 /// The value of [`FORWARDED_KEY`] if the original caller is an operator.
 pub(super) const FOR_OPERATOR: &str = "operator";
 
+/// A wait ends this long before the deadline of its call, so that the response still reaches the caller.
+pub(super) const RESPONSE_MARGIN: Duration = Duration::from_millis(500);
+
 /// Time reserved for sending the response, so that it arrives before the caller's deadline.
-const MARGIN: Duration = Duration::from_millis(50);
+const SEND_TIME: Duration = Duration::from_millis(50);
 
 /// The metadata of a request.
 #[derive(Clone, Debug)]
@@ -55,7 +58,7 @@ impl Call {
             None => default,
         };
         let timeout = timeout.min(MAX_DEADLINE);
-        let deadline = Instant::now() + timeout.saturating_sub(MARGIN.min(timeout / 10));
+        let deadline = Instant::now() + timeout.saturating_sub(SEND_TIME.min(timeout / 10));
         let mark = request.metadata().get(FORWARDED_KEY);
         let forwarded = mark.is_some();
         let forwarded_for_user = mark.is_some_and(|mark| mark != FOR_OPERATOR);

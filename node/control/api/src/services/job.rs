@@ -1,7 +1,5 @@
 //! `JobService`.
 
-use std::time::Duration;
-
 use sandkeeper_async::try_blocking;
 use sandkeeper_control_consensus::replica::View;
 use sandkeeper_control_consensus::wall_clock::wall;
@@ -12,15 +10,13 @@ use sandkeeper_statemachine::{
 };
 use tonic::{Request, Response, Status};
 
-use super::call::{Call, DEFAULT_DEADLINE, DEFAULT_LONG_DEADLINE};
+use super::call::{Call, DEFAULT_DEADLINE, DEFAULT_LONG_DEADLINE, RESPONSE_MARGIN};
 use super::convert::{Fields, job as convert};
 use super::scope::Confined;
 use super::status::{RpcResult, fault, rejected};
 use super::{Api, Read};
 use crate::access::audit;
 
-/// A wait ends this long before the deadline, so that the caller gets the unfinished job instead of an error.
-const RESPONSE_MARGIN: Duration = Duration::from_millis(500);
 const DEFAULT_LISTED: u32 = 100;
 const MAX_LISTED: u32 = 500;
 const CALLBACKS_PER_PAGE: usize = 256;

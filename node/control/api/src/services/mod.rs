@@ -5,6 +5,7 @@
 //! | `convert` | wire types to core types and back: the only place where both are known |
 //! | `status`, `call`, `oversized` | errors as gRPC statuses; deadlines and actors |
 //! | `submit` | decoding and submitting a command, in the ways that several services share |
+//! | `command_kind` | the names of commands in metrics |
 //! | `scope`, `seal` | confining a caller to its namespace; encrypting a request's secrets |
 //! | `sandbox`, `template`, `job`, `volume`, `event`, `fleet`, `cluster` | the service of that name |
 //! | `catalog` | blobs, cluster images and builds |
@@ -23,6 +24,7 @@ mod access;
 mod call;
 mod catalog;
 mod cluster;
+mod command_kind;
 pub mod convert;
 mod egress;
 mod event;
@@ -57,6 +59,7 @@ pub use event::watch::MAX_WATCHERS;
 pub use sandbox::create_stream::MAX_CREATE_STREAMS;
 pub use sandbox::list::PeerPages;
 use sandbox::pages::Pages;
+use sandkeeper_async::try_blocking;
 use sandkeeper_control_consensus::clock::Clocks;
 use sandkeeper_control_consensus::raft::RaftNode;
 use sandkeeper_control_ingress::pacing::Pacer;
@@ -68,10 +71,7 @@ use sandkeeper_control_metrics::{CommandLabels, Metrics};
 use sandkeeper_control_settings::{BackupSchedule, Reloadable, UserLimits};
 use sandkeeper_failpoints::{Bug, planted};
 use sandkeeper_proto::v1;
-use sandkeeper_statemachine::{
-    AccessCommand, CatalogAction, Command, EgressCommand, JobCommand, Outcome, Request, Revision, SshCommand,
-    State, TemplateAction, VolumeCommand, VolumeId,
-};
+use sandkeeper_statemachine::{Outcome, Rejection, Request, Revision, State, VolumeId};
 use sandkeeper_telemetry::trace::Span;
 use sandkeeper_transport::shares::Pool;
 use scope::Scope;
@@ -84,6 +84,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tonic::Status;
 
+use self::command_kind::kind_of;
 use crate::access::Gate;
 pub use crate::access::{ACTING_NAMESPACE_KEY, ACTOR_KEY, MAX_ACTOR_BYTES};
 
@@ -162,6 +163,18 @@ pub struct Parts {
 pub(crate) struct Read {
     pub state: State,
     pub linearizable: bool,
+}
+
+impl Read {
+    /// Runs work that scans tables on a thread that may block.
+    async fn scan<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&State) -> Result<T, Rejection> + Send + 'static,
+    ) -> Result<T, Status> {
+        let state = self.state.clone();
+        let done = try_blocking(move || work(&state)).await;
+        done.map_err(|_| status::fault("reading the state failed"))?.map_err(status::rejected)
+    }
 }
 
 impl Api {
@@ -307,112 +320,5 @@ impl Api {
         while self.parts().stop.run_until_cancelled(ticks.tick()).await.is_some() {
             self.inner.pages.sweep(Instant::now());
         }
-    }
-}
-
-/// The name of a caller's command, for metrics.
-fn kind_of(command: &Command) -> &'static str {
-    match command {
-        Command::CreateSandbox(_) => "create_sandbox",
-        Command::CreateSandboxes(_) => "create_sandboxes",
-        Command::CreateInStream { .. } => "create_in_stream",
-        Command::OpenStream { .. } => "open_stream",
-        Command::KeepStream { .. } => "keep_stream",
-        Command::UpdateSandbox { .. } => "update_sandbox",
-        Command::ResetSandbox(_) => "reset_sandbox",
-        Command::TerminateSandbox { .. } | Command::TerminateWithoutVolumes { .. } => "terminate_sandbox",
-        Command::CordonAgent { .. } => "cordon_agent",
-        Command::UncordonAgent(_) => "uncordon_agent",
-        Command::DrainAgent { .. } => "drain_agent",
-        Command::RecoverAgent(_) => "recover_agent",
-        Command::RemoveAgent { .. } | Command::RemoveAgentDiscardingVolumes { .. } => "remove_agent",
-        Command::StopSandbox { .. } | Command::StopKeepingFiles { .. } => "stop_sandbox",
-        Command::KeepFiles { .. } => "keep_files",
-        Command::StartSandbox { .. } => "start_sandbox",
-        Command::SuspendSandbox(_) => "suspend_sandbox",
-        Command::ResumeSandbox(_) => "resume_sandbox",
-        Command::Template(command) => match command.action {
-            TemplateAction::Create { .. } => "create_template",
-            TemplateAction::Delete => "delete_template",
-            _ => "update_template",
-        },
-        Command::Job(command) => match **command {
-            JobCommand::Submit { .. } => "submit_job",
-            JobCommand::Delete { .. } => "delete_job",
-            JobCommand::ClaimCallback { .. } => "claim_job_callback",
-            JobCommand::FinishCallback(_) => "finish_job_callback",
-            _ => "internal",
-        },
-        Command::Catalog(command) => match command.action {
-            CatalogAction::Blob(_) => "change_blob",
-            CatalogAction::Tag(..) => "put_image",
-            CatalogAction::Untag(_) => "delete_image",
-            CatalogAction::Share(_) | CatalogAction::Unshare(_) => "share_image",
-            CatalogAction::Collect { .. } => "prune_images",
-            CatalogAction::StartBuild(_) => "start_build",
-            CatalogAction::CancelBuild { .. } => "cancel_build",
-            _ => "internal",
-        },
-        Command::ForkSandbox { .. } => "fork_sandbox",
-        Command::Volume(command) => match **command {
-            VolumeCommand::Create { .. } => "create_volume",
-            VolumeCommand::Delete(_) => "delete_volume",
-            VolumeCommand::Resize { .. } => "resize_volume",
-            VolumeCommand::RequestCheckpoint(_) => "checkpoint_volume",
-            VolumeCommand::Unpin(_) => "unpin_volume",
-            VolumeCommand::CreateSnapshot { .. } => "create_volume_snapshot",
-            VolumeCommand::DeleteSnapshot(_) => "delete_volume_snapshot",
-            VolumeCommand::Revert { .. } => "revert_volume",
-            VolumeCommand::ConfigureStore { .. }
-            | VolumeCommand::ReportDamage { .. }
-            | VolumeCommand::FinishRepair { .. }
-            | VolumeCommand::ReportFault(_)
-            | VolumeCommand::SalvageCheckpoint { .. }
-            | VolumeCommand::AdoptCheckpoint { .. }
-            | VolumeCommand::Offer(_)
-            | VolumeCommand::StartSalvage { .. }
-            | VolumeCommand::FinishSalvage { .. } => "internal",
-        },
-        Command::Access(command) => match **command {
-            AccessCommand::CreateToken { .. } => "create_token",
-            AccessCommand::RevokeToken(_) => "revoke_token",
-            AccessCommand::Join { .. } => "join",
-            AccessCommand::RevokeCertificates { .. } => "revoke_certificates",
-            AccessCommand::Secure { .. } => "secure_cluster",
-            AccessCommand::SetQuota { .. } => "set_quota",
-            AccessCommand::Ssh(SshCommand::Add { .. } | SshCommand::AddSigned { .. }) => "add_ssh_key",
-            AccessCommand::Ssh(SshCommand::Remove { .. }) => "remove_ssh_key",
-            AccessCommand::Ssh(SshCommand::SignUp { .. }) => "sign_up_ssh_key",
-            AccessCommand::Ssh(SshCommand::SetHostKey { .. }) => "set_ssh_host_key",
-            AccessCommand::Protect(_) => "set_protection",
-            AccessCommand::Reencrypt(_) => "reencrypt_secrets",
-            AccessCommand::Egress(EgressCommand::RotateAuthority(_)) => "rotate_egress_authority",
-            AccessCommand::Egress(EgressCommand::SetSecret(_)) => "set_secret",
-            AccessCommand::Egress(EgressCommand::DeleteSecret { .. }) => "delete_secret",
-            AccessCommand::Egress(
-                EgressCommand::SetPolicy { .. }
-                | EgressCommand::SetDefaultPolicy(_)
-                | EgressCommand::Exempt(_),
-            ) => "set_egress_policy",
-            _ => "internal",
-        },
-        Command::ConfirmRestore => "confirm_restore",
-        Command::Backup(_) => "set_backup_schedule",
-        Command::Depart { .. } => "depart_agent",
-        Command::RehomeAgents { .. } => "rehome_agents",
-        Command::ListUnknown { .. } => "list_unknown",
-        Command::ExplainSandbox(_) => "explain_sandbox",
-        Command::AdoptSandboxes { .. } => "adopt_sandboxes",
-        Command::CreateCluster { .. }
-        | Command::RegisterAgent(_)
-        | Command::LoseAgent { .. }
-        | Command::ReportPressure { .. }
-        | Command::RecoverSandbox { .. }
-        | Command::MoveUnsent { .. }
-        | Command::CorrectTime { .. }
-        | Command::Report(_)
-        | Command::RestoreCluster { .. }
-        | Command::UpgradeCluster { .. }
-        | Command::Housekeeping => "internal",
     }
 }

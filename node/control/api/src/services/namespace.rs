@@ -1,30 +1,17 @@
 //! `NamespaceService`.
 
-use sandkeeper_async::try_blocking;
 use sandkeeper_control_consensus::wall_clock::wall;
 use sandkeeper_proto::v1::namespace_service_server::NamespaceService;
 use sandkeeper_proto::v1::{self};
-use sandkeeper_statemachine::{Rejection, State, TEAMS_SINCE};
-use tonic::{Request, Response, Status};
+use sandkeeper_statemachine::{Rejection, TEAMS_SINCE};
+use tonic::{Request, Response};
 
+use super::Api;
 use super::call::{Call, DEFAULT_DEADLINE};
 use super::convert::Page;
 use super::convert::namespace as convert;
 use super::scope::Confined;
-use super::status::{RpcResult, fault, rejected};
-use super::{Api, Read};
-
-impl Read {
-    /// Runs work that scans tables on a thread that may block.
-    pub(super) async fn scan<T: Send + 'static>(
-        &self,
-        work: impl FnOnce(&State) -> Result<T, Rejection> + Send + 'static,
-    ) -> Result<T, Status> {
-        let state = self.state.clone();
-        let done = try_blocking(move || work(&state)).await;
-        done.map_err(|_| fault("reading the state failed"))?.map_err(rejected)
-    }
-}
+use super::status::{RpcResult, rejected};
 
 #[sandkeeper_macros::service]
 impl NamespaceService for Api {

@@ -3,18 +3,17 @@
 use bytes::Bytes;
 use futures::stream::{self, BoxStream};
 use futures::{StreamExt, TryStreamExt};
-use sandkeeper_pki::CertificateInfo;
 use sandkeeper_proto::v1;
 use sandkeeper_proto::v1::blob_service_server::BlobService;
-use sandkeeper_statemachine::{Actor, AgentId, BlobAction, CatalogAction, Label, Rejection, Sandbox};
+use sandkeeper_statemachine::{Actor, BlobAction, CatalogAction, Label, Rejection, Sandbox};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::task::AbortOnDropHandle;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::upload::Uploaded;
-use super::{IDLE_TIMEOUT, commit, take_turn};
-use crate::access::{Caller, audit};
+use super::{IDLE_TIMEOUT, commit, wait_for_permit};
+use crate::access::{Caller, audit, speaks_for};
 use crate::services::Api;
 use crate::services::call::{Call, DEFAULT_DEADLINE};
 use crate::services::convert::{image as convert, invalid};
@@ -25,10 +24,6 @@ use crate::services::status::{RpcResult, rejected, shutting_down, unavailable};
 pub(in crate::services) const MESSAGE_BYTES: usize = 63 * 1024;
 
 type Download = Result<v1::DownloadBlobResponse, Status>;
-
-pub(in crate::services) fn speaks_for(certificate: &CertificateInfo, agent: &AgentId) -> bool {
-    certificate.identity.as_ref().is_some_and(|identity| identity.speaks_for(agent.as_str()))
-}
 
 impl Api {
     /// The actor of a change of blobs, or of a lookup of an image. An agent needs a build in the namespace, a job
@@ -95,7 +90,7 @@ impl BlobService for Api {
         let Confined { call, wire } = Call::confined(request, DEFAULT_DEADLINE)?;
         let convert::BlobName { namespace, digest } = convert::blob_name(&wire).map_err(rejected)?;
         audit::note(|subject| subject.object(&namespace, digest));
-        let permit = take_turn(&self.inner.transfers.downloads, &namespace).await?;
+        let permit = wait_for_permit(&self.inner.transfers.downloads, &namespace).await?;
         let state = self.read(None, call.deadline).await?.state;
         if let Caller::Agent(certificate) = &caller {
             let mut own = state.agents().filter(|agent| speaks_for(certificate, &agent.spec.agent_id));
@@ -113,7 +108,7 @@ impl BlobService for Api {
                 format!("must be at most the blob's size, {}", blob.size_bytes),
             )));
         }
-        let parts = self.download(&state, (owner, blob), wire.offset).await?;
+        let parts = self.download(&state, owner, blob, wire.offset).await?;
         // A response is not polled while its client does not read, so a task enforces the idle timeout.
         let (sender, messages) = mpsc::channel(16);
         let api = self.clone();

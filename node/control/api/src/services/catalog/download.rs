@@ -23,7 +23,8 @@ impl Api {
     pub(super) async fn download(
         &self,
         state: &State,
-        (owner, blob): (&Label, StoredBlob),
+        owner: &Label,
+        blob: StoredBlob,
         offset: u64,
     ) -> Result<BoxStream<'static, Result<Bytes, Status>>, Status> {
         const PART: u64 = BLOB_PART_BYTES as u64;
@@ -60,7 +61,7 @@ impl Api {
                 format!("{digest} must have at most {limit} bytes"),
             )));
         }
-        let parts: Vec<Bytes> = self.download(state, (namespace, blob), 0).await?.try_collect().await?;
+        let parts: Vec<Bytes> = self.download(state, namespace, blob, 0).await?.try_collect().await?;
         Ok(parts.concat())
     }
 

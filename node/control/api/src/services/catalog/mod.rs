@@ -21,7 +21,7 @@ use sandkeeper_transport::shares::{Claim, Permit, Pool};
 use tokio::time::{Instant, sleep};
 use tonic::Status;
 
-pub(super) use self::blobs::{MESSAGE_BYTES, speaks_for};
+pub(super) use self::blobs::MESSAGE_BYTES;
 use super::Api;
 use super::call::DEFAULT_DEADLINE;
 use super::status::{Problem, rejected};
@@ -39,8 +39,13 @@ pub(super) struct Transfers {
     downloads: Pool,
     /// Uploads, and reads of manifests and logs. A fleet that fetches an image must not block them.
     others: Pool,
-    /// The recorded URL, and a client that has found the cluster's marker there.
-    store: Mutex<Option<(String, Store)>>,
+    store: Mutex<Option<MarkedStore>>,
+}
+
+/// A client that has found the cluster's marker at the recorded URL.
+struct MarkedStore {
+    url: String,
+    store: Store,
 }
 
 impl Default for Transfers {
@@ -63,16 +68,15 @@ impl Api {
     }
 
     async fn begin_transfer(&self, namespace: &Label) -> Result<Permit, Status> {
-        take_turn(&self.inner.transfers.others, namespace).await
+        wait_for_permit(&self.inner.transfers.others, namespace).await
     }
 
     /// The recorded store. Without the marker, this node may see another directory than the leader does.
     pub(super) async fn blob_store(&self, state: &State) -> Result<Store, Status> {
         let (url, cluster) =
             state.volume_store().zip(state.cluster()).ok_or_else(|| rejected(Rejection::NoVolumeStore))?;
-        if let Some((_, store)) = self.inner.transfers.store.lock().as_ref().filter(|(known, _)| known == url)
-        {
-            return Ok(store.clone());
+        if let Some(marked) = self.inner.transfers.store.lock().as_ref().filter(|marked| marked.url == url) {
+            return Ok(marked.store.clone());
         }
         let parsed = url.parse().map_err(store_unavailable)?;
         let store = Store::open_existing(&parsed).await.map_err(store_unavailable)?;
@@ -83,7 +87,7 @@ impl Api {
             }
             sleep(START_RETRY).await;
         }
-        *self.inner.transfers.store.lock() = Some((url.to_owned(), store.clone()));
+        *self.inner.transfers.store.lock() = Some(MarkedStore { url: url.to_owned(), store: store.clone() });
         Ok(store)
     }
 }
@@ -92,12 +96,12 @@ pub(super) fn store_unavailable(error: impl std::fmt::Display) -> Status {
     Problem::new(Reason::StoreUnavailable, format!("{error}")).status()
 }
 
-async fn take_turn(pool: &Pool, namespace: &Label) -> Result<Permit, Status> {
-    take_turns(pool, namespace.as_str(), 1).await
+async fn wait_for_permit(pool: &Pool, namespace: &Label) -> Result<Permit, Status> {
+    wait_for_permits(pool, namespace.as_str(), 1).await
 }
 
 /// Waits for `count` units of the share with this name.
-pub(super) async fn take_turns(pool: &Pool, share: &str, count: usize) -> Result<Permit, Status> {
+pub(super) async fn wait_for_permits(pool: &Pool, share: &str, count: usize) -> Result<Permit, Status> {
     let claim = Claim::namespace(share);
     let deadline = Instant::now() + START_TIMEOUT;
     loop {

@@ -22,7 +22,11 @@ const ROTATED: [&str; 4] = [files::CA, files::ISSUER_CERTIFICATE, files::ISSUER_
 static WRITING: Mutex<()> = Mutex::new(());
 
 impl Api {
-    pub(super) async fn install(&self, call: &Call, request: v1::InstallKeysRequest) -> Result<(), Status> {
+    pub(super) async fn install_rotated_keys(
+        &self,
+        call: &Call,
+        request: v1::InstallKeysRequest,
+    ) -> Result<(), Status> {
         let refused = |why: &dyn std::fmt::Display| {
             rejected(Rejection::FailedPrecondition(format!(
                 "node {} cannot take new keys: {why}",

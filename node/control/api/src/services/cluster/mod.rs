@@ -117,7 +117,11 @@ impl Api {
     }
 
     /// Asks all members for their digests at one revision, and returns whether another revision is worth trying.
-    async fn compare(&self, revision: Revision, deadline: Instant) -> (Vec<v1::verify_response::Node>, bool) {
+    async fn compare_digests(
+        &self,
+        revision: Revision,
+        deadline: Instant,
+    ) -> (Vec<v1::verify_response::Node>, bool) {
         let status = self.parts().raft.status();
         let responses = join_all(status.members.iter().map(|member| async {
             let raft = &self.parts().raft;
@@ -199,7 +203,7 @@ impl ClusterService for Api {
         request: Request<v1::SetProtectionRequest>,
     ) -> RpcResult<v1::SetProtectionResponse> {
         let call = Call::from_request(&request, DEFAULT_DEADLINE)?;
-        self.protect(&call, request.into_inner()).await.map(Response::new)
+        self.apply_protection(&call, request.into_inner()).await.map(Response::new)
     }
 
     async fn install_keys(
@@ -207,7 +211,7 @@ impl ClusterService for Api {
         request: Request<v1::InstallKeysRequest>,
     ) -> RpcResult<v1::InstallKeysResponse> {
         let call = Call::from_request(&request, DEFAULT_DEADLINE)?;
-        Box::pin(self.install(&call, request.into_inner())).await?;
+        Box::pin(self.install_rotated_keys(&call, request.into_inner())).await?;
         Ok(Response::new(v1::InstallKeysResponse {}))
     }
 
@@ -216,7 +220,9 @@ impl ClusterService for Api {
         request: Request<v1::ConfirmRestoreRequest>,
     ) -> RpcResult<v1::ConfirmRestoreResponse> {
         let call = Call::from_request(&request, ADMIN_DEADLINE)?;
-        self.unless_stopped(Box::pin(self.confirm(request.get_ref().mode, &call))).await?.map(Response::new)
+        self.unless_stopped(Box::pin(self.correct_and_confirm(request.get_ref().mode, &call)))
+            .await?
+            .map(Response::new)
     }
 
     async fn review_restore(
@@ -224,7 +230,9 @@ impl ClusterService for Api {
         request: Request<v1::ReviewRestoreRequest>,
     ) -> RpcResult<v1::ReviewRestoreResponse> {
         let call = Call::from_request(&request, ADMIN_DEADLINE)?;
-        self.unless_stopped(Box::pin(self.review(request.get_ref().mode, &call))).await?.map(Response::new)
+        self.unless_stopped(Box::pin(self.review_findings(request.get_ref().mode, &call)))
+            .await?
+            .map(Response::new)
     }
 
     async fn get_status(&self, request: Request<v1::GetStatusRequest>) -> RpcResult<v1::GetStatusResponse> {
@@ -368,7 +376,7 @@ impl ClusterService for Api {
             let read = self.read(None, call.deadline).await?;
             let revision = read.state.revision();
             let deadline = call.deadline.min(Instant::now() + COMPARE_TIMEOUT);
-            let (nodes, forgotten) = self.unless_stopped(self.compare(revision, deadline)).await?;
+            let (nodes, forgotten) = self.unless_stopped(self.compare_digests(revision, deadline)).await?;
             let identical = identical(&nodes, revision);
             let done = !forgotten || differ(&nodes) || Instant::now() >= call.deadline;
             last = Some(v1::VerifyResponse { revision, identical, nodes });

@@ -38,7 +38,7 @@ impl Api {
         })
     }
 
-    pub(super) async fn protect(
+    pub(super) async fn apply_protection(
         &self,
         call: &Call,
         request: v1::SetProtectionRequest,

@@ -9,7 +9,7 @@ use sandkeeper_proto::v1::BackupCondition;
 use sandkeeper_statemachine::{BACKUPS_SINCE, BackupSettings, Rejection, State, Timestamp};
 use sandkeeper_store::StoreUrl;
 
-use super::sandbox::create::duration;
+use super::durations;
 use super::{Fields, invalid};
 
 /// Beyond two intervals, a backup may be this late before it is overdue.
@@ -21,7 +21,7 @@ const SET_STORE: &str = "Run `sandkeeper setup --backup-store URL` on a control 
 pub(crate) fn settings(wire: &v1::BackupSchedule) -> Result<BackupSettings, Rejection> {
     let store = wire.store.parse::<StoreUrl>().map_err(|error| invalid("store", error.reason()))?;
     let mut fields = Fields::default();
-    let interval = wire.interval.and_then(|interval| duration(&mut fields, "interval", &interval));
+    let interval = wire.interval.and_then(|interval| durations::positive(&mut fields, "interval", &interval));
     let interval = interval.unwrap_or(nanos(DEFAULT_BACKUP_INTERVAL));
     let keep = if wire.keep == 0 { DEFAULT_BACKUP_KEEP as u32 } else { wire.keep };
     fields.done()?;

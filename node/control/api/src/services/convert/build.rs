@@ -12,7 +12,7 @@ use sandkeeper_statemachine::{
 use sandkeeper_vocabulary::nanos::{HOUR, SECOND};
 use uuid::Uuid;
 
-use super::job::nanos_or;
+use super::durations::nanos_or;
 use super::paging::{Page, PageSizes, Paging};
 use super::sandbox::create;
 use super::{Fields, template};

@@ -15,7 +15,7 @@ use sandkeeper_statemachine::{
 };
 use sandkeeper_vocabulary::capabilities;
 
-use super::sandbox::create::duration;
+use super::durations;
 use super::sandbox::network;
 use super::sandbox::target::agent_id;
 use super::{Fields, Retention, invalid};
@@ -49,7 +49,7 @@ pub(crate) fn drain(
     let terminate = wire.terminate;
     let deadline = wire.deadline.and_then(|deadline| {
         let at_once = deadline == prost_types::Duration::default();
-        if at_once { Some(0) } else { duration(&mut fields, "deadline", &deadline) }
+        if at_once { Some(0) } else { durations::positive(&mut fields, "deadline", &deadline) }
     });
     let command = |agent| Command::DrainAgent { agent, reason: wire.reason, deadline, terminate };
     about_agent(fields, &wire.request_id, &wire.agent_id, actor, retention, command)

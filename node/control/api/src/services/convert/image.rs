@@ -9,7 +9,7 @@ use sandkeeper_statemachine::{
 use sandkeeper_vocabulary::nanos::MINUTE;
 use smol_str::SmolStr;
 
-use super::job::nanos_or;
+use super::durations::nanos_or;
 use super::paging::{Page, PageSizes, Paging};
 use super::{Fields, Retention};
 

@@ -10,6 +10,7 @@ pub(crate) mod access;
 pub(crate) mod backups;
 pub(crate) mod build;
 pub(crate) mod cluster;
+mod durations;
 pub(crate) mod egress;
 pub(crate) mod event;
 pub(crate) mod exec;

@@ -13,11 +13,10 @@ use tonic::{Request, Response, Status};
 
 use super::Api;
 use super::call::{Call, DEFAULT_DEADLINE};
-use super::catalog::speaks_for;
 use super::convert::{Page, fleet as convert, invalid};
 use super::sandbox::scan::MAX_PAGE_BYTES;
 use super::status::{self, RpcResult, fault, rejected};
-use crate::access::Caller;
+use crate::access::{Caller, speaks_for};
 
 impl Api {
     /// Encodes agents of this state, with their sessions with this node.
@@ -237,7 +236,7 @@ impl FleetService for Api {
         request: Request<v1::AdoptSandboxesRequest>,
     ) -> RpcResult<v1::AdoptSandboxesResponse> {
         let call = Call::from_request(&request, DEFAULT_DEADLINE)?;
-        self.adopt(request.into_inner(), call).await.map(Response::new)
+        self.adopt_unknown(request.into_inner(), call).await.map(Response::new)
     }
 
     async fn rehome_agents(

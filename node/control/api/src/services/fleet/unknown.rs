@@ -37,7 +37,7 @@ impl Api {
         })
     }
 
-    pub(in crate::services) async fn adopt(
+    pub(in crate::services) async fn adopt_unknown(
         &self,
         request: v1::AdoptSandboxesRequest,
         call: Call,

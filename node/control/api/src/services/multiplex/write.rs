@@ -7,7 +7,7 @@ use bytes::{BufMut, Bytes};
 use futures::future::BoxFuture;
 use http_body_util::{BodyExt, Full};
 use prost::Message;
-use sandkeeper_control_ingress::rpcs;
+use sandkeeper_control_ingress::rpcs::{self, PREFIX_BYTES};
 use sandkeeper_proto::multiplex::{MAX_METADATA_ENTRIES, MAX_WRITE_BYTES};
 use sandkeeper_proto::v1;
 use sandkeeper_transport::ConnectionInfo;
@@ -19,9 +19,6 @@ use tower::util::BoxCloneSyncService;
 use crate::services::convert::invalid;
 use crate::services::oversized::too_large;
 use crate::services::status::rejected;
-
-/// A gRPC message follows its compression flag and its length.
-const PREFIX_BYTES: usize = 5;
 
 /// The services of the API port, behind authorization, tracing and limits.
 pub(in crate::services) type Services = BoxCloneSyncService<Request<Body>, Response<Body>, Infallible>;

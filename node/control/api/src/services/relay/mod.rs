@@ -23,10 +23,10 @@ use uuid::Uuid;
 use self::rights::AgentRights;
 use super::Api;
 use super::call::DEFAULT_DEADLINE;
-use super::catalog::{MESSAGE_BYTES, speaks_for, store_unavailable, take_turns};
+use super::catalog::{MESSAGE_BYTES, store_unavailable, wait_for_permits};
 use super::convert::invalid;
 use super::status::{Problem, RpcResult, rejected, unavailable};
-use crate::access::Caller;
+use crate::access::{Caller, speaks_for};
 
 /// The buffers of one node, of which one agent gets 28. Each has 5 MiB.
 const BUFFERS: usize = 64;
@@ -107,7 +107,7 @@ fn status(error: Error) -> Status {
 
 impl Api {
     async fn relay_buffers(&self, scope: &Scope, count: usize) -> Result<Permit, Status> {
-        take_turns(&self.inner.relay.buffers, scope.agent.as_str(), count).await.map_err(|_| {
+        wait_for_permits(&self.inner.relay.buffers, scope.agent.as_str(), count).await.map_err(|_| {
             let why =
                 "a control node relays too many transfers; add control nodes, or give agents direct access";
             Problem::new(Reason::TooManyTransfers, why).status()

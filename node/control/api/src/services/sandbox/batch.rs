@@ -12,7 +12,7 @@ use crate::services::status::{fault, rejected, wait};
 
 impl Api {
     /// Creates all sandboxes of a batch, or none.
-    pub(in crate::services) async fn batch(
+    pub(in crate::services) async fn create_batch(
         &self,
         mut wire: v1::BatchCreateSandboxesRequest,
         call: Call,

@@ -165,9 +165,15 @@ struct Server {
     /// The approximate bytes of in-flight creates, and of the responses that echo them.
     bytes: usize,
     work: FuturesUnordered<BoxFuture<'static, Done>>,
-    /// Responses not yet passed to gRPC, with the size of their creates.
-    ready: VecDeque<(usize, v1::StreamedAnswer)>,
+    /// Responses not yet passed to gRPC.
+    ready: VecDeque<Ready>,
     responses: mpsc::Sender<v1::CreateSandboxesResponse>,
+}
+
+/// A response, and what its create counts towards [`STREAM_BYTES`].
+struct Ready {
+    create_bytes: usize,
+    response: v1::StreamedAnswer,
 }
 
 /// A completed operation.
@@ -205,8 +211,8 @@ impl Server {
                 Some(done) = self.work.next(), if !self.work.is_empty() => self.done(done)?,
                 permit = responses.reserve(), if !self.ready.is_empty() => {
                     let Ok(permit) = permit else { return Ok(()) };
-                    if let Some((bytes, response)) = self.ready.pop_front() {
-                        self.bytes -= bytes;
+                    if let Some(Ready { create_bytes, response }) = self.ready.pop_front() {
+                        self.bytes -= create_bytes;
                         self.sequences.remove(&response.sequence);
                         permit.send(v1::CreateSandboxesResponse { message: Some(Outgoing::Answer(response)) });
                     }
@@ -238,7 +244,8 @@ impl Server {
         if sequence == 0 {
             return Err(protocol_violation("sequence numbers start at 1"));
         }
-        if !self.sequences.insert(sequence) {
+        let is_new = self.sequences.insert(sequence);
+        if !is_new {
             return Err(protocol_violation(&format!(
                 "sequence {sequence} was sent again before its response"
             )));
@@ -291,7 +298,10 @@ impl Server {
                 StreamedResult::Refusal(refusal(&status))
             }
         };
-        self.ready.push_back((bytes, v1::StreamedAnswer { sequence, result: Some(result) }));
+        self.ready.push_back(Ready {
+            create_bytes: bytes,
+            response: v1::StreamedAnswer { sequence, result: Some(result) },
+        });
         Ok(())
     }
 

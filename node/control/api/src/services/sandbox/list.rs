@@ -24,7 +24,7 @@ const PEER_TIMEOUT: Duration = Duration::from_secs(3);
 
 impl Api {
     /// Returns one page of a list.
-    pub(in crate::services) async fn list(
+    pub(in crate::services) async fn list_page(
         &self,
         wire: v1::ListSandboxesRequest,
         deadline: Instant,

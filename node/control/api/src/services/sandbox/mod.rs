@@ -48,18 +48,19 @@ struct Written {
 
 impl Api {
     /// Submits a command about a sandbox.
-    async fn change(&self, request: CoreRequest, deadline: Instant) -> Result<Written, Status> {
+    async fn change_sandbox(&self, request: CoreRequest, deadline: Instant) -> Result<Written, Status> {
         let outcome = self.submit(request, deadline).await?;
-        self.written(outcome, deadline).await
+        self.encode_outcome(outcome, deadline).await
     }
 
-    /// Like [`Self::change`], and waits for the sandbox's agent. The text is a warning if it has not confirmed the change.
+    /// Like [`Self::change_sandbox`], and waits for the sandbox's agent. Also returns a warning if that has not confirmed
+    /// the change.
     async fn change_terms(
         &self,
         request: CoreRequest,
         deadline: Instant,
     ) -> Result<(Written, String), Status> {
-        let written = self.change(request, deadline).await?;
+        let written = self.change_sandbox(request, deadline).await?;
         let warning = match written.sandbox.sandbox_id.parse() {
             // Saving takes longer than a confirmation may, and the sandbox's status shows when it is done.
             _ if written.sandbox.suspension() == v1::Suspension::Saving => None,
@@ -69,7 +70,7 @@ impl Api {
         Ok((written, warning.unwrap_or_default()))
     }
 
-    async fn written(&self, outcome: Outcome, deadline: Instant) -> Result<Written, Status> {
+    async fn encode_outcome(&self, outcome: Outcome, deadline: Instant) -> Result<Written, Status> {
         match outcome {
             Outcome::Sandbox { sandbox, revision, duplicate } => {
                 let at = sandbox.status.revision.max(revision);
@@ -142,7 +143,7 @@ impl Api {
                 }
                 Written { sandbox: running, at, revision, duplicate }
             }
-            (_, outcome) => self.written(outcome, deadline).await?,
+            (_, outcome) => self.encode_outcome(outcome, deadline).await?,
         };
         if !written.sandbox.template.is_empty() && !written.duplicate {
             self.parts().metrics.templates.observe(written.sandbox.claimed, began.elapsed());
@@ -196,7 +197,7 @@ impl SandboxService for Api {
         CreateRate::from_request(&request).take(request.get_ref().creates.len())?;
         let Confined { call, wire } = Call::confined(request, DEFAULT_DEADLINE)?;
         let timer = self.parts().metrics.creates.start("batch");
-        let created = self.batch(wire, call).await;
+        let created = self.create_batch(wire, call).await;
         timer.finish(created.as_ref().map(|response| response.duplicate));
         created.map(Response::new)
     }
@@ -223,7 +224,7 @@ impl SandboxService for Api {
         request: Request<v1::ListSandboxesRequest>,
     ) -> RpcResult<v1::ListSandboxesResponse> {
         let Confined { call, wire } = Call::confined(request, DEFAULT_DEADLINE)?;
-        let mut page = self.list(wire, call.deadline).await?;
+        let mut page = self.list_page(wire, call.deadline).await?;
         call.scope().redact(&mut page.sandboxes);
         Ok(Response::new(page))
     }
@@ -251,7 +252,7 @@ impl SandboxService for Api {
         let (Written { sandbox, at, .. }, warning) = if changes_terms {
             self.change_terms(command, deadline).await?
         } else {
-            (self.change(command, deadline).await?, String::new())
+            (self.change_sandbox(command, deadline).await?, String::new())
         };
         if changes_egress && let Ok(id) = sandbox.sandbox_id.parse() {
             self.confirm_egress(&id, at, request_id.as_ref(), deadline).await?;
@@ -265,7 +266,7 @@ impl SandboxService for Api {
         request: Request<v1::ResetSandboxRequest>,
     ) -> RpcResult<v1::ResetSandboxResponse> {
         let Submission { request: command, deadline } = self.decode(request, sandbox_request::reset)?;
-        let Written { sandbox, at, .. } = self.change(command, deadline).await?;
+        let Written { sandbox, at, .. } = self.change_sandbox(command, deadline).await?;
         let header = Some(self.header_written(at));
         Ok(Response::new(v1::ResetSandboxResponse { header, sandbox: Some(sandbox) }))
     }
@@ -278,10 +279,11 @@ impl SandboxService for Api {
             let Confined { call, wire } = Call::confined(request, DEFAULT_CHECKPOINT_DEADLINE)?;
             let command = sandbox_request::stop(&wire, call.actor.clone(), &self.parts().retention);
             let deadline = call.deadline;
-            self.written(self.stop_keeping_files(command.map_err(rejected)?, call).await?, deadline).await?
+            self.encode_outcome(self.stop_keeping_files(command.map_err(rejected)?, call).await?, deadline)
+                .await?
         } else {
             let Submission { request: command, deadline } = self.decode(request, sandbox_request::stop)?;
-            self.change(command, deadline).await?
+            self.change_sandbox(command, deadline).await?
         };
         let header = Some(self.header_written(at));
         Ok(Response::new(v1::StopSandboxResponse { header, sandbox: Some(sandbox) }))
@@ -292,7 +294,7 @@ impl SandboxService for Api {
         request: Request<v1::StartSandboxRequest>,
     ) -> RpcResult<v1::StartSandboxResponse> {
         let Submission { request: command, deadline } = self.decode(request, sandbox_request::start)?;
-        let Written { sandbox, at, .. } = self.change(command, deadline).await?;
+        let Written { sandbox, at, .. } = self.change_sandbox(command, deadline).await?;
         let header = Some(self.header_written(at));
         Ok(Response::new(v1::StartSandboxResponse { header, sandbox: Some(sandbox) }))
     }
@@ -329,7 +331,7 @@ impl SandboxService for Api {
         let command = command.map_err(rejected)?;
         let deadline = call.deadline;
         let outcome = self.fork(command, wire.from_last_checkpoint, call).await?;
-        let Written { sandbox, at, .. } = self.written(outcome, deadline).await?;
+        let Written { sandbox, at, .. } = self.encode_outcome(outcome, deadline).await?;
         let header = Some(self.header_written(at));
         Ok(Response::new(v1::ForkSandboxResponse { header, sandbox: Some(sandbox) }))
     }
@@ -345,7 +347,7 @@ impl SandboxService for Api {
             request.get_mut().only_without_volumes = version >= VOLUMES_SINCE;
         }
         let Submission { request: command, deadline } = self.decode(request, sandbox_request::terminate)?;
-        let Written { sandbox, at, .. } = self.change(command, deadline).await?;
+        let Written { sandbox, at, .. } = self.change_sandbox(command, deadline).await?;
         let header = Some(self.header_written(at));
         Ok(Response::new(v1::TerminateSandboxResponse { header, sandbox: Some(sandbox) }))
     }
@@ -355,7 +357,7 @@ impl SandboxService for Api {
         request: Request<v1::WaitSandboxRequest>,
     ) -> RpcResult<v1::WaitSandboxResponse> {
         let Confined { call, wire } = Call::confined(request, DEFAULT_LONG_DEADLINE)?;
-        let mut response = self.wait(&wire, &call).await?;
+        let mut response = self.wait_for_phase(&wire, &call).await?;
         call.scope().redact(&mut response.sandbox);
         Ok(Response::new(response))
     }

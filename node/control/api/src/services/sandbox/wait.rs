@@ -132,7 +132,7 @@ impl Api {
     }
 
     /// Waits until a sandbox is in one of the phases, or gone.
-    pub(in crate::services) async fn wait(
+    pub(in crate::services) async fn wait_for_phase(
         &self,
         wire: &v1::WaitSandboxRequest,
         call: &Call,

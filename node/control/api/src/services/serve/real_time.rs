@@ -8,14 +8,12 @@ use futures::{FutureExt, TryFutureExt};
 use http_body::Frame;
 use http_body_util::BodyExt;
 use sandkeeper_control_consensus::replica::Replica;
+use sandkeeper_control_ingress::rpcs::PREFIX_BYTES;
 use sandkeeper_proto::times::{Layout, layout_of};
 use sandkeeper_statemachine::{Timeline, Timestamp};
 use tonic::body::Body;
 use tonic::codegen::http::{Request, Response};
 use tower::{Layer, Service};
-
-/// A gRPC message begins with a flag for compression, and its length.
-const PREFIX_BYTES: usize = 5;
 
 #[derive(Clone)]
 pub(super) struct RealTimeLayer(pub Replica);

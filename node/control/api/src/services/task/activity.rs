@@ -17,9 +17,9 @@ use tokio::time::{Instant, timeout_at};
 use tonic::{Code, Request, Response, Status};
 
 use super::trail::Trail;
-use super::tunnel::{RESPONSE_MARGIN, Route};
+use super::tunnel::Route;
 use crate::services::Api;
-use crate::services::call::{Call, DEFAULT_DEADLINE};
+use crate::services::call::{Call, DEFAULT_DEADLINE, RESPONSE_MARGIN};
 use crate::services::convert::invalid;
 use crate::services::scope::Confined;
 use crate::services::status::{Problem, rejected, unavailable};

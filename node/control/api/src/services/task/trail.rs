@@ -65,22 +65,22 @@ impl Api {
         let wanted = only_sandbox_ref(target).map_err(rejected)?;
         let state = self.read(None, call.deadline).await?.state;
         let scope = call.scope();
-        let (id, namespace, current, generation) = match scope.find(&state, &wanted) {
-            Ok(found) => (
-                found.id.clone(),
-                found.spec.name.namespace.clone(),
-                found.status.agent.clone(),
-                found.status.generation,
-            ),
+        let mut agents = Vec::new();
+        let mut generation = 0;
+        let (id, namespace) = match scope.find(&state, &wanted) {
+            Ok(sandbox) => {
+                agents.extend(sandbox.status.agent.clone());
+                generation = sandbox.status.generation;
+                (sandbox.id.clone(), sandbox.spec.name.namespace.clone())
+            }
             Err(unknown) => {
                 let past = self.last_owner(&state, wanted, call).await?;
                 let visible =
                     past.filter(|(_, namespace)| scope.namespace().is_none_or(|own| own == namespace));
-                let (id, namespace) = visible.ok_or_else(|| rejected(unknown))?;
-                (id, namespace, None, 0)
+                visible.ok_or_else(|| rejected(unknown))?
             }
         };
-        let mut agents = Vec::from_iter(current);
+
         let mut had_host_network = false;
         // A sandbox in its first generation has had no other agent.
         if agents.is_empty() || generation > 1 {

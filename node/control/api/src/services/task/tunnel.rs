@@ -17,11 +17,9 @@ use tonic::Status;
 use super::detour::{Detour, too_many_tunnels};
 use super::failure::failed;
 use crate::services::Api;
-use crate::services::call::{Call, DEFAULT_DEADLINE};
+use crate::services::call::{Call, DEFAULT_DEADLINE, RESPONSE_MARGIN};
 use crate::services::status::{Problem, shutting_down, unavailable};
 
-/// A wait ends this long before the deadline of its call, so that the response still reaches the caller.
-pub(super) const RESPONSE_MARGIN: Duration = Duration::from_millis(500);
 /// The pauses between attempts to reach an agent that is away.
 const FIRST_PAUSE: Duration = Duration::from_millis(50);
 const LONGEST_PAUSE: Duration = Duration::from_secs(1);
@@ -63,7 +61,7 @@ impl Api {
         }
     }
 
-    /// Asks an agent for a tunnel, or finds a node that can. `missed` names what is unreachable without the agent.
+    /// Asks an agent for a tunnel, or finds a node that can. `subject` is what an error calls unreachable.
     pub(in crate::services) async fn route(
         &self,
         state: &State,
@@ -71,7 +69,7 @@ impl Api {
         (id, namespace): (&SandboxId, &Label),
         kind: open_tunnel::Kind,
         call: &Call,
-        missed: &str,
+        subject: &str,
     ) -> Result<Route, Status> {
         // The tunnel may stay open for hours, but the agent must dial sooner.
         let deadline = call.deadline.min(Instant::now() + DEFAULT_DEADLINE);
@@ -98,12 +96,12 @@ impl Api {
         }
         opened.map(Route::Direct).map_err(|why| match why {
             NotOpened::TooMany(full) => too_many_tunnels(&full),
-            NotOpened::Agent(why) => self.not_reached(state, agent, &why, missed),
+            NotOpened::Agent(why) => self.not_reached(state, agent, &why, subject),
         })
     }
 
     /// The status for an agent that was not reached, either because it is gone or because of a transient failure.
-    fn not_reached(&self, state: &State, agent: &AgentId, why: &str, missed: &str) -> Status {
+    fn not_reached(&self, state: &State, agent: &AgentId, why: &str, subject: &str) -> Status {
         if self.parts().sessions.get(agent).is_some() {
             return unavailable(why);
         }
@@ -112,7 +110,7 @@ impl Api {
             Some(AgentStatus::Lost) => (Reason::AgentLost, "is lost"),
             Some(AgentStatus::Ready) => (Reason::AgentNotConnected, "is not connected"),
         };
-        let text = format!("agent {agent} {what}, so {missed} is unreachable");
+        let text = format!("agent {agent} {what}, so {subject} is unreachable");
         Problem::new(reason, text).with("agent_id", agent).status()
     }
 }

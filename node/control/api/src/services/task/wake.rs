@@ -15,9 +15,8 @@ use tokio::time::Instant;
 use tonic::{Code, Status};
 
 use super::failure::failure_of;
-use super::tunnel::RESPONSE_MARGIN;
 use crate::services::Api;
-use crate::services::call::Call;
+use crate::services::call::{Call, RESPONSE_MARGIN};
 use crate::services::convert::sandbox::request as sandbox_request;
 use crate::services::status::rejected;
 

@@ -196,7 +196,7 @@ impl Api {
         for id in ids {
             match inspector.inspect(id).await? {
                 Finding::Damaged(reason) if wire.repair => damaged.push((id, reason)),
-                finding => report.results.lock().push(self.result(state, id, finding)),
+                finding => report.results.lock().push(self.volume_result(state, id, finding)),
             }
         }
         let blobs: Vec<_> = if wire.all { state.blobs().collect() } else { Vec::new() };
@@ -208,10 +208,11 @@ impl Api {
         let mut idle_since = Instant::now();
         for (id, reason) in damaged {
             let result = match self.until_repaired(id, &mut idle_since).await {
-                Ok(()) => self.result(state, id, Finding::Repaired(reason)),
-                Err(repair_error) => {
-                    v1::VolumeResult { repair_error, ..self.result(state, id, Finding::Damaged(reason)) }
-                }
+                Ok(()) => self.volume_result(state, id, Finding::Repaired(reason)),
+                Err(repair_error) => v1::VolumeResult {
+                    repair_error,
+                    ..self.volume_result(state, id, Finding::Damaged(reason))
+                },
             };
             report.results.lock().push(result);
         }
@@ -250,7 +251,7 @@ impl Api {
                     Err(error) => return Err(error.into()),
                 }
             }
-            report.results.lock().push(self.result(state, id, finding));
+            report.results.lock().push(self.volume_result(state, id, finding));
         }
         let blobs: Vec<_> = inherited_blobs(state).collect();
         for (namespace, digest) in blobs {
@@ -283,7 +284,7 @@ impl Api {
     }
 
     /// The result for a volume or snapshot that exists in `named_in`.
-    fn result(&self, named_in: &State, id: Uuid, finding: Finding) -> v1::VolumeResult {
+    fn volume_result(&self, named_in: &State, id: Uuid, finding: Finding) -> v1::VolumeResult {
         let snapshot =
             named_in.volume_snapshot(&id).map(|found| (&found.name.namespace, found.name.name.to_string()));
         let volume = named_in.volume(&id).map(|found| (&found.name.namespace, found.name.short()));

@@ -34,7 +34,11 @@ const PING_TIMEOUT: Duration = Duration::from_secs(5);
 const CONCURRENT: usize = 128;
 
 impl Api {
-    pub(super) async fn review(&self, mode: i32, call: &Call) -> Result<v1::ReviewRestoreResponse, Status> {
+    pub(super) async fn review_findings(
+        &self,
+        mode: i32,
+        call: &Call,
+    ) -> Result<v1::ReviewRestoreResponse, Status> {
         let Some(found) = Box::pin(self.examine_restore(mode, call)).await? else {
             let text = "this cluster has no unconfirmed restore, so there is nothing to review";
             return Err(rejected(Rejection::FailedPrecondition(text.to_owned())));
@@ -44,7 +48,11 @@ impl Api {
         Ok(v1::ReviewRestoreResponse { header: Some(self.header(&read)), findings, omitted })
     }
 
-    pub(super) async fn confirm(&self, mode: i32, call: &Call) -> Result<v1::ConfirmRestoreResponse, Status> {
+    pub(super) async fn correct_and_confirm(
+        &self,
+        mode: i32,
+        call: &Call,
+    ) -> Result<v1::ConfirmRestoreResponse, Status> {
         let mut found = Box::pin(self.examine_restore(mode, call)).await?.unwrap_or_default();
         let changes = stream::iter(found.take_changes()).map(|change| self.correct_backup(change, call));
         changes.buffer_unordered(CONCURRENT).try_collect::<()>().await?;

@@ -15,8 +15,8 @@ use sandkeeper_statemachine::{
 };
 use sandkeeper_vocabulary::nanos::HOUR;
 
+use super::durations::{nanos_of, nanos_or};
 use super::sandbox::create;
-use super::sandbox::lifecycle::nanos_of;
 use super::{Fields, Retention};
 
 const DEFAULT_RETENTION: i64 = HOUR;
@@ -98,11 +98,6 @@ fn input(fields: &mut Fields, mut wire: v1::JobTask) -> JobInput {
     input
 }
 
-/// A malformed duration becomes a value that no limit allows.
-pub(super) fn nanos_or(wire: Option<WireDuration>, default: i64) -> i64 {
-    wire.map_or(default, |wire| nanos_of(&wire).unwrap_or(-1))
-}
-
 pub(crate) fn delete(
     wire: &v1::DeleteJobRequest,
     actor: Actor,
@@ -164,8 +159,10 @@ pub(crate) fn result(mut wire: v1::JobResult) -> JobResult {
     let nanos = |time: Option<WireDuration>| nanos_of(&time?).filter(|nanos| *nanos >= 0);
     let mut result = JobResult::default();
     let status = take(&mut wire.status);
-    result.verdict =
-        VERDICTS.iter().find(|pair| pair.1 as i32 == status).map_or(Verdict::Failed, |pair| pair.0);
+    result.verdict = VERDICTS
+        .iter()
+        .find(|(_, wire)| *wire as i32 == status)
+        .map_or(Verdict::Failed, |(verdict, _)| *verdict);
     result.exit_code = wire.exit_code.take();
     result.peak_memory = wire.peak_memory_bytes.take();
     result.stdout = Blob(take(&mut wire.stdout).into());
@@ -203,8 +200,10 @@ pub(crate) fn job(job: &Job, state: &State) -> v1::Job {
             None => v1::Job { status: v1::JobStatus::Running.into(), ..wire },
         };
     };
-    let status =
-        VERDICTS.iter().find(|pair| pair.0 == result.verdict).map_or(v1::JobStatus::Failed, |pair| pair.1);
+    let status = VERDICTS
+        .iter()
+        .find(|(verdict, _)| *verdict == result.verdict)
+        .map_or(v1::JobStatus::Failed, |(_, wire)| *wire);
     let result = v1::JobResult {
         status: status.into(),
         exit_code: result.exit_code,

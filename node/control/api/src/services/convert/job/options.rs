@@ -15,7 +15,7 @@ use sandkeeper_vocabulary::nanos::{HOUR, MILLISECOND, SECOND};
 
 use super::judging::{self, MAX_CASES, MAX_PASSES};
 use crate::services::convert::Fields;
-use crate::services::convert::sandbox::lifecycle::nanos_of;
+use crate::services::convert::durations::nanos_of;
 
 const MIB: u64 = 1 << 20;
 const MAX_TIME: i64 = HOUR;

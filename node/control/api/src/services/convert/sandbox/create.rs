@@ -8,15 +8,16 @@ use sandkeeper_proto::v1;
 use sandkeeper_proto::v1::create_sandbox_request::Expiry as WireExpiry;
 /// The default delay before a LOST sandbox is recreated, in seconds. It outlasts a machine's reboot.
 pub use sandkeeper_statemachine::limits::DEFAULT_RECOVERY_TIMEOUT_SECONDS;
-use sandkeeper_statemachine::limits::{MAX_DURATION_NANOS, check_create};
+use sandkeeper_statemachine::limits::check_create;
 use sandkeeper_statemachine::{
     Actor, Command, CreateSandbox, Expiry, FailurePolicy, FromTemplate, Mode, NetworkMode, Rejection,
     Request, RequestId, Resources, SandboxName, SandboxSpec, SharedSpec, TextMap, Timestamp,
 };
 use sandkeeper_vocabulary::nanos::HOUR;
 
-use super::lifecycle::{lifecycle, nanos_of};
+use super::lifecycle::lifecycle;
 use super::{network, options};
+use crate::services::convert::durations::{self, nanos_of};
 use crate::services::convert::volume::request as volume_request;
 use crate::services::convert::{Fields, Retention};
 /// The default time that a create waits for capacity, in nanoseconds: one hour.
@@ -180,7 +181,7 @@ fn wait(fields: &mut Fields, wire: &v1::CreateSandboxRequest) -> Option<i64> {
             None
         }
         (true, None) => Some(DEFAULT_CAPACITY_TIMEOUT_NANOS),
-        (true, Some(timeout)) => duration(fields, "capacity_timeout", timeout),
+        (true, Some(timeout)) => durations::positive(fields, "capacity_timeout", timeout),
     }
 }
 
@@ -198,24 +199,13 @@ pub(in crate::services::convert) fn queue_timeout(
 
 fn read_expiry(fields: &mut Fields, wire: WireExpiry) -> Option<Expiry> {
     match wire {
-        WireExpiry::Ttl(ttl) => duration(fields, "ttl", &ttl).map(Expiry::After),
+        WireExpiry::Ttl(ttl) => durations::positive(fields, "ttl", &ttl).map(Expiry::After),
         WireExpiry::ExpireTime(time) if time > 0 => Some(Expiry::At(Timestamp(time))),
         WireExpiry::ExpireTime(_) => {
             fields.refuse("expire_time", "must be in the future; omit it for a sandbox that never expires");
             None
         }
     }
-}
-
-/// Decodes a duration to nanoseconds. Records a violation unless it is positive and at most ten years.
-pub(in crate::services::convert) fn duration(
-    fields: &mut Fields,
-    field: &str,
-    wire: &WireDuration,
-) -> Option<i64> {
-    let nanos = nanos_of(wire).filter(|nanos| (1..=MAX_DURATION_NANOS).contains(nanos));
-    fields.require(nanos.is_some(), field, "must be more than 0 and at most ten years");
-    nanos
 }
 
 fn ports(fields: &mut Fields, wire: &[i32]) -> Vec<u16> {

@@ -7,6 +7,7 @@ use sandkeeper_statemachine::{Check, Lifecycle, Probe};
 use sandkeeper_vocabulary::nanos::SECOND;
 
 use crate::services::convert::Fields;
+use crate::services::convert::durations;
 
 /// The default interval and timeout of a probe, in nanoseconds. It matches the Kubernetes probe timeout.
 const DEFAULT_PROBE_NANOS: i64 = SECOND;
@@ -16,8 +17,9 @@ pub(in crate::services::convert) fn lifecycle(
     fields: &mut Fields,
     wire: &mut v1::CreateSandboxRequest,
 ) -> Lifecycle {
-    let mut time =
-        |field: &str, given: Option<WireDuration>| given.and_then(|given| time(fields, field, &given));
+    let mut time = |field: &str, given: Option<WireDuration>| {
+        given.and_then(|given| durations::non_negative(fields, field, &given))
+    };
     let start_timeout = time("start_timeout", wire.start_timeout);
     let termination_grace = time("termination_grace", wire.termination_grace);
     let readiness = wire.readiness.take().and_then(|wire| probe(fields, wire)).map(Box::new);
@@ -26,7 +28,7 @@ pub(in crate::services::convert) fn lifecycle(
 
 fn probe(fields: &mut Fields, wire: v1::Probe) -> Option<Probe> {
     let mut time_or = |field: &str, given: Option<WireDuration>, otherwise: i64| {
-        given.map_or(Some(otherwise), |given| time(fields, field, &given))
+        given.map_or(Some(otherwise), |given| durations::non_negative(fields, field, &given))
     };
     let initial_delay = time_or("readiness.initial_delay", wire.initial_delay, 0);
     let period = time_or("readiness.period", wire.period, DEFAULT_PROBE_NANOS);
@@ -50,24 +52,4 @@ fn probe(fields: &mut Fields, wire: v1::Probe) -> Option<Probe> {
         timeout: timeout?,
         failure_threshold: wire.failure_threshold,
     })
-}
-
-/// Decodes a duration, which may be 0, to nanoseconds. Records a violation if it is invalid. The core checks
-/// the maximum.
-pub(in crate::services::convert) fn time(
-    fields: &mut Fields,
-    field: &str,
-    wire: &WireDuration,
-) -> Option<i64> {
-    let nanos = nanos_of(wire);
-    fields.require(nanos.is_some(), field, "must be a valid, non-negative duration");
-    nanos
-}
-
-/// A duration in nanoseconds, or `None` if it is negative or invalid. In a valid one, both parts have the
-/// same sign and `nanos` is below one second.
-pub(in crate::services::convert) fn nanos_of(wire: &WireDuration) -> Option<i64> {
-    let normal = (0..SECOND).contains(&wire.nanos.into()) && wire.seconds >= 0;
-    let seconds = wire.seconds.checked_mul(SECOND).filter(|_| normal)?;
-    seconds.checked_add(wire.nanos.into())
 }

@@ -7,7 +7,7 @@ use sandkeeper_statemachine::{
 };
 use sandkeeper_vocabulary::nanos::SECOND;
 
-use super::lifecycle::{nanos_of, time};
+use crate::services::convert::durations::{self, nanos_of};
 use crate::services::convert::{Fields, egress};
 
 /// The `resume_ttl` of a request that has no `ttl` either.
@@ -87,10 +87,10 @@ pub(in crate::services::convert) fn expiry_policy(
             return None;
         }
     };
-    let resume_ttl = resume_ttl.and_then(|wire| time(fields, "options.resume_ttl", &wire));
+    let resume_ttl = resume_ttl.and_then(|wire| durations::non_negative(fields, "options.resume_ttl", &wire));
     let mut policy = ExpiryPolicy::new(action, resume_ttl.or(ttl).unwrap_or(DEFAULT_RESUME_TTL));
     policy.paused_retention =
-        paused_retention.and_then(|wire| time(fields, "options.paused_retention", &wire));
+        paused_retention.and_then(|wire| durations::non_negative(fields, "options.paused_retention", &wire));
     policy.auto_resume = auto_resume;
     Some(policy)
 }
@@ -111,7 +111,7 @@ fn idle_policy(fields: &mut Fields, wire: v1::IdlePolicy) -> Option<IdlePolicy> 
         v1::IdleAction::Unspecified | v1::IdleAction::Suspend => IdleAction::Suspend,
         v1::IdleAction::Stop => IdleAction::Stop,
     };
-    let timeout = time(fields, "idle.timeout", &wire.timeout.unwrap_or_default())?;
+    let timeout = durations::non_negative(fields, "idle.timeout", &wire.timeout.unwrap_or_default())?;
     Some(IdlePolicy { timeout, action })
 }
 

@@ -8,9 +8,9 @@ use sandkeeper_statemachine::{
 };
 
 use super::create::{self, DEFAULT_CAPACITY_TIMEOUT_NANOS, failure_policy, recovery_timeout};
-use super::lifecycle::time;
 use super::target::{sandbox_ref, target};
 use super::{options, phases};
+use crate::services::convert::durations;
 use crate::services::convert::egress::{allow, deny, headers};
 use crate::services::convert::{Fields, Retention, invalid};
 
@@ -114,7 +114,7 @@ fn new_ttl(fields: &mut Fields, ttl: &prost_types::Duration, mode: i32) -> Optio
         v1::TtlMode::Capped => TtlMode::Capped,
         v1::TtlMode::Extend => TtlMode::Extend,
     };
-    Some(NewTtl::new(create::duration(fields, "ttl", ttl)?, mode))
+    Some(NewTtl::new(durations::positive(fields, "ttl", ttl)?, mode))
 }
 
 fn new_expire_time(fields: &mut Fields, time: i64) -> Option<Timestamp> {
@@ -161,7 +161,7 @@ pub(crate) fn terminate(
 }
 
 fn grace(fields: &mut Fields, wire: Option<prost_types::Duration>) -> Option<i64> {
-    let grace = wire.and_then(|grace| time(fields, "termination_grace", &grace));
+    let grace = wire.and_then(|grace| durations::non_negative(fields, "termination_grace", &grace));
     fields.check(check_grace(grace));
     grace
 }
@@ -259,7 +259,7 @@ pub(crate) fn fork(
         image: None,
         stopped: wire.stopped.then_some(()),
         envs: (!wire.envs.is_empty()).then(|| wire.envs.clone().into()),
-        ttl: wire.ttl.and_then(|ttl| create::duration(&mut fields, "ttl", &ttl)),
+        ttl: wire.ttl.and_then(|ttl| durations::positive(&mut fields, "ttl", &ttl)),
         wait: wire.wait_for_capacity.then_some(DEFAULT_CAPACITY_TIMEOUT_NANOS),
         queue: create::queue_timeout(&mut fields, wire.queue_timeout, wire.wait_for_capacity),
     });
