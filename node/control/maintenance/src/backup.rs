@@ -18,7 +18,7 @@ use openraft::Membership;
 use openraft::storage::RaftLogStorage as _;
 use openraft::vote::RaftLeaderId as _;
 use sandkeeper_control_consensus::history::{Digests, digests_of};
-use sandkeeper_control_consensus::raft::snapshots::{load, write};
+use sandkeeper_control_consensus::raft::snapshots;
 use sandkeeper_control_consensus::replica::View;
 use sandkeeper_control_consensus::security::marker;
 use sandkeeper_control_log::raft_types::{LogId, Member, NodeId, StoredMembership, Vote};
@@ -157,7 +157,7 @@ pub(crate) fn read(path: &Path) -> Result<Backup, BackupError> {
     };
     let file = source::open(path).map_err(unusable)?;
     let file = SnapshotFile::from_file(file, name).map_err(|error| unusable(error.into()))?;
-    let (_, state) = load(&file).map_err(unusable)?;
+    let state = snapshots::read(&file).map_err(unusable)?.state;
     Ok(Backup { file, state })
 }
 
@@ -287,8 +287,12 @@ fn write_data_dir(
         marker::write(data_dir)?;
     }
     let view = View { state, applied: Some(applied), membership };
-    let snapshots = SnapshotStore::open(&data_dir.join("snapshots"))?;
-    write(&snapshots, &view, &sandkeeper_control_consensus::history::checkpoints::Checkpoints::default())?;
+    let store = SnapshotStore::open(&data_dir.join("snapshots"))?;
+    snapshots::write(
+        &store,
+        &view,
+        &sandkeeper_control_consensus::history::checkpoints::Checkpoints::default(),
+    )?;
     let mut log = LogStore::open(&data_dir.join("log"), LogOptions::default())?;
     // The log's writer responds through a runtime, and this thread has none.
     let runtime = tokio::runtime::Builder::new_current_thread().build()?;
@@ -333,7 +337,7 @@ mod tests {
             membership: StoredMembership::default(),
         };
         let store = SnapshotStore::open(directory).unwrap();
-        let file = write(&store, &view, &Checkpoints::default()).unwrap();
+        let file = snapshots::write(&store, &view, &Checkpoints::default()).unwrap();
         (file.path().to_owned(), world.state)
     }
 
@@ -353,7 +357,7 @@ mod tests {
         assert_eq!((identity.node_id, identity.cluster_id), (restored.node_id, Some(restored.cluster_id)));
         let store = SnapshotStore::open(&data_dir.join("snapshots")).unwrap();
         let file = store.open_newest(|_| false).unwrap().unwrap();
-        let (header, now) = load(&file).unwrap();
+        let snapshots::LoadedSnapshot { header, state: now } = snapshots::read(&file).unwrap();
         assert_eq!(header.meta.last_log_id.map(|id| id.index()), Some(41), "behind what the backup holds");
         assert_eq!(now.sandbox_count(), 2);
         assert!(state.agents().all(Agent::schedulable) && !now.agents().any(Agent::schedulable));

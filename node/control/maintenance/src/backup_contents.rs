@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 use sandkeeper_control_consensus::raft::snapshots::SnapshotHeader;
-use sandkeeper_control_leader::secrets::{Keys, escrow, key_id_of};
+use sandkeeper_control_leader::secrets::{Keys, KeysError, escrow, key_id_of};
 use sandkeeper_control_log::storage::identity::NodeIdentity;
 use sandkeeper_control_log::storage::snapshot::SnapshotStore;
 use sandkeeper_statemachine::{Protection, State};
@@ -26,32 +26,21 @@ pub struct Contents {
     key_ids: BTreeSet<String>,
 }
 
-/// Why a text is not a `secrets.key`.
-#[derive(Debug, thiserror::Error)]
-#[error("{0}")]
-pub struct KeyFileError(String);
-
-impl KeyFileError {
-    fn new(why: impl Into<String>) -> Self {
-        Self(why.into())
-    }
-}
-
 impl Contents {
     /// This text of a `secrets.key`, with the backup's escrowed keys that one of the roots' private keys opens.
     ///
     /// # Errors
     /// If the text is not a key file.
-    pub fn with_escrowed_keys(&self, key_file: &str, root_keys: &[String]) -> Result<String, KeyFileError> {
-        escrow::withdraw(key_file, &self.protection, root_keys).map_err(KeyFileError::new)
+    pub fn with_escrowed_keys(&self, key_file: &str, root_keys: &[String]) -> Result<String, KeysError> {
+        escrow::withdraw_keys(key_file, &self.protection, root_keys)
     }
 
     /// The ids of the keys that it needs, and that this text of a `secrets.key` lacks.
     ///
     /// # Errors
     /// If the text is not a key file.
-    pub fn missing_keys(&self, key_file: &str) -> Result<Vec<String>, KeyFileError> {
-        let keys: Keys = key_file.parse().map_err(KeyFileError::new)?;
+    pub fn missing_keys(&self, key_file: &str) -> Result<Vec<String>, KeysError> {
+        let keys: Keys = key_file.parse()?;
         Ok(self.key_ids.iter().filter(|needed| keys.ids().all(|id| id != *needed)).cloned().collect())
     }
 }

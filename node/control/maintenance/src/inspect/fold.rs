@@ -3,7 +3,7 @@
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use openraft::EntryPayload;
-use sandkeeper_control_consensus::raft::snapshots::SnapshotHeader;
+use sandkeeper_control_consensus::raft::snapshots::LoadedSnapshot;
 use sandkeeper_control_log::raft_types::{LogEntry, LogId, StoredMembership};
 use sandkeeper_control_log::storage::log::LogReader;
 use sandkeeper_statemachine::{Entry, Revision, State};
@@ -31,13 +31,8 @@ impl Folded {
         Self { state: State::new(), applied: None, membership: StoredMembership::default(), whole: true }
     }
 
-    pub(super) fn from_snapshot(header: &SnapshotHeader, state: State) -> Self {
-        Self {
-            state,
-            applied: header.meta.last_log_id,
-            membership: header.meta.last_membership.clone(),
-            whole: true,
-        }
+    pub(super) fn from_snapshot(LoadedSnapshot { header, state }: LoadedSnapshot) -> Self {
+        Self { state, applied: header.meta.last_log_id, membership: header.meta.last_membership, whole: true }
     }
 
     /// The index of the entry that comes next.

@@ -112,7 +112,7 @@ pub async fn inspect(
     let lock = ReadLock::acquire(&data_dir)?;
     let task_cancel = cancel.clone();
     let opened = try_blocking(move || open(&data_dir, at, &task_cancel)).await;
-    let (copy, snapshots, base, mut log) = opened.map_err(error::panicked)??;
+    let Opened { copy, snapshots, base, mut log } = opened.map_err(error::panicked)??;
     let folded = read(&mut log, &snapshots, base, at, &cancel).await;
     // Only the copy is closed, so a failure does not matter.
     let _ = log.shutdown().await;
@@ -121,7 +121,13 @@ pub async fn inspect(
     Ok(finish(identity, snapshots, folded, &log))
 }
 
-type Opened = (Copy, Snapshots, Folded, LogStore);
+/// What a replay starts from.
+struct Opened {
+    copy: Copy,
+    snapshots: Snapshots,
+    base: Folded,
+    log: LogStore,
+}
 
 /// Blocks: reads snapshots, copies the log.
 fn open(data_dir: &Path, at: Option<Revision>, cancel: &CancellationToken) -> Result<Opened, InspectError> {
@@ -134,7 +140,7 @@ fn open(data_dir: &Path, at: Option<Revision>, cancel: &CancellationToken) -> Re
         Ok((snapshots, base, log))
     })();
     let (snapshots, base, log) = opened.map_err(|error| copy.in_place(error))?;
-    Ok((copy, snapshots, base, log))
+    Ok(Opened { copy, snapshots, base, log })
 }
 
 /// The log's bounds, and the oldest revision that can be shown.

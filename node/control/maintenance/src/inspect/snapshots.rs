@@ -1,6 +1,6 @@
 //! The snapshots of a data directory, and the starting state for replay.
 
-use sandkeeper_control_consensus::raft::snapshots::{SnapshotHeader, load};
+use sandkeeper_control_consensus::raft::snapshots::{self, SnapshotHeader};
 use sandkeeper_control_log::storage::snapshot::{SnapshotFile, SnapshotId};
 use sandkeeper_control_log::storage::{StorageError, describe};
 use sandkeeper_statemachine::Revision;
@@ -70,8 +70,8 @@ impl Snapshots {
             if !due(self.found[position].revision) {
                 continue;
             }
-            match load(&file) {
-                Ok((header, state)) => return Ok(Folded::from_snapshot(&header, state)),
+            match snapshots::read(&file) {
+                Ok(loaded) => return Ok(Folded::from_snapshot(loaded)),
                 Err(error) => self.report(position, &error.to_string()),
             }
         }

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use openraft::storage::RaftLogStorage as _;
 use sandkeeper_control_consensus::history::checkpoints::{Checkpoint, Checkpoints};
-use sandkeeper_control_consensus::raft::snapshots::load;
+use sandkeeper_control_consensus::raft::snapshots;
 use sandkeeper_control_consensus::replica::View;
 use sandkeeper_control_log::raft_types::LogEntry;
 use sandkeeper_control_log::storage::log::{LogOptions, LogStore};
@@ -114,10 +114,9 @@ fn newest_snapshot(copy: &Copy) -> Result<(Folded, Checkpoints), InspectError> {
     let Some(id) = store.list()?.first().copied() else {
         return Ok((Folded::empty(), Checkpoints::default()));
     };
-    let loaded = load(&store.open_snapshot(id)?);
-    let (header, state) = loaded.map_err(|error| InspectError::Failed(error.to_string()))?;
-    let folded = Folded::from_snapshot(&header, state);
-    let checkpoints = Checkpoints::restore(header.checkpoints)
+    let loaded = snapshots::read(&store.open_snapshot(id)?)
+        .map_err(|error| InspectError::Failed(error.to_string()))?;
+    let checkpoints = Checkpoints::restore(loaded.header.checkpoints.clone())
         .map_err(|at| InspectError::Failed(format!("the snapshot's checkpoint {at:?} is out of order")))?;
-    Ok((folded, checkpoints))
+    Ok((Folded::from_snapshot(loaded), checkpoints))
 }

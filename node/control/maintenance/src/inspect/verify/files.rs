@@ -57,9 +57,14 @@ impl Kind {
     }
 }
 
-/// Every file, with its kind and length.
+struct ListedFile {
+    kind: Kind,
+    bytes: u64,
+}
+
+/// Every file of a data directory.
 pub(super) struct Listing {
-    files: BTreeMap<PathBuf, (Kind, u64)>,
+    files: BTreeMap<PathBuf, ListedFile>,
 }
 
 impl Listing {
@@ -73,7 +78,7 @@ impl Listing {
                 } else {
                     let kind = Kind::for_path(path.strip_prefix(data_dir).unwrap_or(&path));
                     let bytes = length(&path);
-                    files.insert(path, (kind, bytes));
+                    files.insert(path, ListedFile { kind, bytes });
                 }
             }
         }
@@ -82,28 +87,28 @@ impl Listing {
 
     /// The total bytes to read.
     pub(super) fn bytes(&self) -> u64 {
-        let read = |kind| matches!(kind, Kind::Log | Kind::Journal | Kind::Snapshot | Kind::Index);
-        self.files.values().filter(|(kind, _)| read(*kind)).map(|(_, bytes)| bytes).sum()
+        let is_read = |kind| matches!(kind, Kind::Log | Kind::Journal | Kind::Snapshot | Kind::Index);
+        self.files.values().filter(|file| is_read(file.kind)).map(|file| file.bytes).sum()
     }
 
     pub(super) fn of_kind(&self, kind: Kind) -> impl Iterator<Item = &Path> {
-        self.files.iter().filter(move |(_, (of, _))| *of == kind).map(|(path, _)| path.as_path())
+        self.files.iter().filter(move |(_, file)| file.kind == kind).map(|(path, _)| path.as_path())
     }
 
     pub(super) fn length(&self, path: &Path) -> u64 {
-        self.files.get(path).map_or(0, |(_, bytes)| *bytes)
+        self.files.get(path).map_or(0, |file| file.bytes)
     }
 
     /// The total size of the log files below `directory`.
     pub(super) fn below(&self, directory: &Path) -> u64 {
         let inside =
-            self.files.iter().filter(|(path, (kind, _))| *kind == Kind::Log && path.starts_with(directory));
-        inside.map(|(_, (_, bytes))| bytes).sum()
+            self.files.iter().filter(|(path, file)| file.kind == Kind::Log && path.starts_with(directory));
+        inside.map(|(_, file)| file.bytes).sum()
     }
 
     pub(super) fn summary(&self, entries: &BTreeMap<Kind, u64>) -> Vec<VerifiedFiles> {
         let mut by_kind = BTreeMap::<Kind, VerifiedFiles>::new();
-        for (kind, bytes) in self.files.values() {
+        for ListedFile { kind, bytes } in self.files.values() {
             let new = || VerifiedFiles {
                 what: kind.name(),
                 files: 0,

@@ -23,7 +23,7 @@ mod walk;
 
 use files::{Kind, Listing};
 use sandkeeper_control_consensus::history::index::check_section;
-use sandkeeper_control_consensus::raft::snapshots::{SnapshotHeader, load};
+use sandkeeper_control_consensus::raft::snapshots::{self, SnapshotHeader};
 use sandkeeper_control_log::storage::identity::NodeIdentity;
 use sandkeeper_control_log::storage::snapshot::SnapshotId;
 use sandkeeper_control_log::storage::{StorageError, describe};
@@ -195,8 +195,10 @@ impl Run {
             let path = self.data_dir.join("snapshots").join(format!("snapshot-{id}.sk"));
             match store.open_snapshot(id) {
                 Err(error) => self.report_fault(&error),
-                Ok(file) => match load(&file) {
-                    Ok((header, _)) => sound.push(SoundSnapshot { id, path: path.clone(), header }),
+                Ok(file) => match snapshots::read(&file) {
+                    Ok(snapshots::LoadedSnapshot { header, .. }) => {
+                        sound.push(SoundSnapshot { id, path: path.clone(), header })
+                    }
                     Err(error) => self.report(&path, error.to_string()),
                 },
             }

@@ -8,7 +8,7 @@ use openraft::EntryPayload;
 use sandkeeper_control_consensus::history::checkpoints::Checkpoint;
 use sandkeeper_control_consensus::history::digests_of;
 use sandkeeper_control_consensus::history::fold::revision_after;
-use sandkeeper_control_consensus::raft::snapshots::load;
+use sandkeeper_control_consensus::raft::snapshots;
 use sandkeeper_control_log::raft_types::{LogEntry, LogId};
 use sandkeeper_control_log::storage::describe;
 use sandkeeper_control_log::storage::log::check::Recorded;
@@ -219,8 +219,8 @@ impl Walk {
 
     fn begin_at(&mut self, snapshot: &SoundSnapshot) {
         // It was just verified. If it fails to load now, the report shows that the state could not be followed.
-        let loaded = SnapshotFile::open(&snapshot.path).ok().and_then(|file| load(&file).ok());
-        self.state = loaded.map(|(header, state)| Folded::from_snapshot(&header, state));
+        let loaded = SnapshotFile::open(&snapshot.path).ok().and_then(|file| snapshots::read(&file).ok());
+        self.state = loaded.map(Folded::from_snapshot);
     }
 
     /// The snapshots that end within the log, and that could not be compared with it.

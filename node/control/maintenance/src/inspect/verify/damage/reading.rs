@@ -7,13 +7,12 @@ use openraft::storage::RaftLogStorage as _;
 use openraft::{EntryPayload, RaftLogReader as _};
 use sandkeeper_control_consensus::history::feed::AppliedEntry;
 use sandkeeper_control_consensus::history::index::{Key, Place, SubjectIndex};
-use sandkeeper_control_consensus::raft::snapshots::load;
-use sandkeeper_control_log::raft_types::{LogEntry, StoredMembership};
+use sandkeeper_control_consensus::raft::snapshots;
+use sandkeeper_control_log::raft_types::LogEntry;
 use sandkeeper_control_log::storage::describe;
 use sandkeeper_control_log::storage::identity::NodeIdentity;
 use sandkeeper_control_log::storage::log::{LogOptions, LogStore};
 use sandkeeper_control_log::storage::snapshot::SnapshotStore;
-use sandkeeper_statemachine::State;
 use tokio_util::sync::CancellationToken;
 
 use super::directory::{digest_of_log, whose};
@@ -55,19 +54,8 @@ async fn read(directory: &Path) -> Result<(), String> {
     let newest = snapshots.open_newest(|before| reader.follows(before.map(|id| id.index)));
     let newest = newest.map_err(|e| text_of(&e))?;
     let index = SubjectIndex::open(&directory.join("index")).map_err(|e| text_of(&e))?;
-    let begin = match newest.map(|file| load(&file)).transpose().map_err(|e| text_of(&e))? {
-        Some((header, state)) => {
-            let applied = header.meta.last_log_id;
-            let membership = header.meta.last_membership;
-            Folded { state, applied, membership, whole: true }
-        }
-        None => Folded {
-            state: State::new(),
-            applied: None,
-            membership: StoredMembership::default(),
-            whole: true,
-        },
-    };
+    let loaded = newest.map(|file| snapshots::read(&file)).transpose().map_err(|e| text_of(&e))?;
+    let begin = loaded.map_or_else(Folded::empty, Folded::from_snapshot);
     let committed = store.read_committed().await.map_err(|e| text_of(&e))?.map(|id| id.index());
     let committed = committed.max(begin.applied.map(|id| id.index()));
     let cancel = CancellationToken::new();
