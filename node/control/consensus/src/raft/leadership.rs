@@ -103,7 +103,7 @@ pub(super) async fn follow(
         let leads_in = {
             let now = server.borrow_and_update();
             let leader = (now.current_leader, now.vote, *now.membership_config.log_id());
-            // A new membership may change the leader's address.
+            // The membership counts too, because a leader is known only once it is listed there.
             if reported != Some(leader) {
                 reported = Some(leader);
                 changes.0.send_replace(());

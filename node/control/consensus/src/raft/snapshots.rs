@@ -139,11 +139,6 @@ pub struct LoadedSnapshot {
     pub state: State,
 }
 
-/// TEMPORARY
-pub fn load(file: &SnapshotFile) -> io::Result<(SnapshotHeader, State)> {
-    read(file).map(|loaded| (loaded.header, loaded.state))
-}
-
 /// Reads a whole snapshot and verifies it: the file's hash, and the digests of the state. Blocks.
 ///
 /// # Errors

@@ -89,9 +89,9 @@ impl LeaderKnowledge {
         }
     }
 
-    /// Records the result of this node's check of the volume store. `None`: it has stopped checking.
-    pub(crate) fn set_store_check(&self, result: Option<Result<(), String>>) {
-        self.store.write().set_check(result);
+    /// Records the result of this node's check of the volume store. `Unchecked`: it has stopped checking.
+    pub(crate) fn set_store_check(&self, status: StoreStatus) {
+        self.store.write().set_check(status);
     }
 
     /// Records what an agent reports about the volume store, unless the agent has a newer session.

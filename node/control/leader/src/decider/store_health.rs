@@ -31,8 +31,12 @@ pub struct StoreReport {
 }
 
 impl StoreHealth {
-    pub(super) fn set_check(&mut self, result: Option<Result<(), String>>) {
-        self.check = result.map(|result| result.map(|()| Instant::now()));
+    pub(super) fn set_check(&mut self, status: StoreStatus) {
+        self.check = match status {
+            StoreStatus::Available => Some(Ok(Instant::now())),
+            StoreStatus::Unavailable(error) => Some(Err(error)),
+            _ => None,
+        };
     }
 
     pub(super) fn set_report(&mut self, agent: &AgentId, report: Option<StoreReport>) {

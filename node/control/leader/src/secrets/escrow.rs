@@ -42,11 +42,6 @@ pub fn deposit(
     Ok(own_pem.map(|own_root| ProtectionChange::Escrowed { own_root, roots, current_key, keys: missing }))
 }
 
-/// TEMPORARY
-pub fn withdraw(file: &str, protection: &Protection, root_keys: &[String]) -> Result<String, String> {
-    Ok(withdraw_keys(file, protection, root_keys)?)
-}
-
 /// The text of a key file with the keys of `file`, and those of a backup that one of `root_keys` opens. The key that
 /// encrypted at the time of the backup comes first.
 ///

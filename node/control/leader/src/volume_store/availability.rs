@@ -5,7 +5,7 @@ use std::time::Duration;
 use futures::future::select_ok;
 use sandkeeper_control_consensus::replica::WaitError;
 use sandkeeper_failpoints::{Mark, mark};
-use sandkeeper_statemachine::State;
+use sandkeeper_statemachine::{State, StoreStatus};
 use sandkeeper_store::{Store, StoreUrl};
 use tokio::time::{Instant, sleep, timeout};
 use tracing::warn;
@@ -41,7 +41,7 @@ impl StoreTasks {
     pub(super) async fn check_for_drains(&self) {
         let replica = self.raft.replica();
         loop {
-            self.knowledge.set_store_check(None);
+            self.knowledge.set_store_check(StoreStatus::Unchecked);
             let draining = replica.wait_for(Instant::now() + RECHECK, |view| needed(&view.state).is_some());
             let current = match draining.await {
                 Ok(view) => needed(&view.state),
@@ -58,7 +58,9 @@ impl StoreTasks {
                     warn!(error, "drains move no sandbox with volumes until the volume store is available");
                 }
                 was_available = result.is_ok();
-                self.knowledge.set_store_check(Some(result));
+                self.knowledge.set_store_check(
+                    result.map_or_else(StoreStatus::Unavailable, |()| StoreStatus::Available),
+                );
                 sleep(INTERVAL).await;
             }
         }
