@@ -5,9 +5,10 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::{env, fs, thread};
 
-use sandkeeper_proto::text::shell_word;
+use sandkeeper_redaction::shell_word;
+use sandkeeper_system::programs;
 
-use crate::files::{self, find_program};
+use crate::files;
 
 const DIRECTORY: &str = "/etc/apparmor.d";
 const CONTAINER: &str = "sandkeeper-container";
@@ -21,7 +22,7 @@ const PARSER: &str = "apparmor_parser";
 /// Whether this host uses AppArmor. A kernel may have it while nothing can load a profile.
 pub fn is_in_use() -> bool {
     fs::read("/sys/module/apparmor/parameters/enabled").is_ok_and(|value| value.starts_with(b"Y"))
-        && find_program(PARSER).is_some()
+        && programs::find(PARSER).is_some()
 }
 
 /// Gives the profile of containers to the programs that this thread and its children execute. Returns whether the host has it.
@@ -83,7 +84,7 @@ fn install_one(name: &str, profile: &str) -> io::Result<PathBuf> {
 }
 
 fn load(profile: &str) -> io::Result<()> {
-    let mut command = Command::new(find_program(PARSER).unwrap_or_else(|| PARSER.into()));
+    let mut command = Command::new(programs::find(PARSER).unwrap_or_else(|| PARSER.into()));
     command.args(["--replace", "--skip-cache"]);
     let mut parser = command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::piped()).spawn()?;
     let written = parser.stdin.take().map_or(Ok(()), |mut stdin| stdin.write_all(profile.as_bytes()));

@@ -6,6 +6,8 @@ use std::time::Duration;
 use nix::time::{ClockId, clock_gettime};
 use serde::{Deserialize, Serialize};
 
+const SECOND: u64 = sandkeeper_vocabulary::nanos::SECOND.unsigned_abs();
+
 /// Nanoseconds since this host booted. Only valid within one boot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize)]
 pub struct BootTime(pub u64);
@@ -17,10 +19,7 @@ impl BootTime {
     /// If the kernel has no CLOCK_BOOTTIME, which every Linux since 2.6.39 has.
     pub fn now() -> Self {
         let now = clock_gettime(ClockId::CLOCK_BOOTTIME).expect("every supported kernel has CLOCK_BOOTTIME");
-        Self(
-            u64::try_from(now.tv_sec()).unwrap_or(0) * 1_000_000_000
-                + u64::try_from(now.tv_nsec()).unwrap_or(0),
-        )
+        Self(u64::try_from(now.tv_sec()).unwrap_or(0) * SECOND + u64::try_from(now.tv_nsec()).unwrap_or(0))
     }
 
     /// This time plus `nanos`. A negative number counts as zero.
@@ -41,7 +40,7 @@ impl BootTime {
 
 impl fmt::Display for BootTime {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}.{:09}s", self.0 / 1_000_000_000, self.0 % 1_000_000_000)
+        write!(f, "{}.{:09}s", self.0 / SECOND, self.0 % SECOND)
     }
 }
 

@@ -1,4 +1,4 @@
-//! Atomic file operations.
+//! Creates, replaces and removes the agent's files, also on a full disk. Everything here blocks.
 
 use std::fs::{self, DirBuilder, File, OpenOptions, Permissions};
 use std::io::{self, ErrorKind, Write};
@@ -130,21 +130,11 @@ pub fn read_if_there(path: &Path) -> Result<Option<Vec<u8>>, FileFault> {
     }
 }
 
-/// The absolute path of a program. A bare name is searched in `PATH`, and in the directories that only root's has.
-pub fn find_program(name: &str) -> Option<PathBuf> {
-    if name.contains('/') {
-        return std::path::absolute(name).ok().filter(|path| path.is_file());
-    }
-    let mut path = std::env::var_os("PATH").unwrap_or_default();
-    path.push(":/usr/sbin:/sbin");
-    std::env::split_paths(&path).map(|dir| dir.join(name)).find(|path| path.is_absolute() && path.is_file())
-}
-
 /// Removes an untrusted tree, which may be too deep for recursion and may have read-only directories. Each subdirectory
 /// is moved to the top before it is read.
 fn remove_tree(top: &Path) -> io::Result<()> {
-    let open = |dir: &Path| unless_gone(fs::set_permissions(dir, Permissions::from_mode(0o700)));
-    open(top)?;
+    let make_accessible = |dir: &Path| unless_gone(fs::set_permissions(dir, Permissions::from_mode(0o700)));
+    make_accessible(top)?;
     let mut moved = 0_u64;
     loop {
         let mut is_empty = true;
@@ -155,12 +145,12 @@ fn remove_tree(top: &Path) -> io::Result<()> {
                 unless_gone(fs::remove_file(entry.path()))?;
                 continue;
             }
-            open(&entry.path())?;
+            make_accessible(&entry.path())?;
             for inner in fs::read_dir(entry.path())? {
                 let inner = inner?;
                 if inner.file_type()?.is_dir() {
                     // Moving a directory needs write permission on it.
-                    open(&inner.path())?;
+                    make_accessible(&inner.path())?;
                     bring_up(&inner.path(), top, &mut moved)?;
                 } else {
                     unless_gone(fs::remove_file(inner.path()))?;

@@ -12,6 +12,7 @@ use std::{fmt, io};
 use rustix::fs::{CWD, Mode, OFlags, ResolveFlags, StatVfsMountFlags, fstatvfs, openat2};
 use rustix::io::Errno;
 
+use crate::errors::HostProblem;
 use crate::userns::{FIRST_HOST_ID, IdMap};
 
 /// The most offers of an agent, as the control nodes accept them.
@@ -125,21 +126,26 @@ pub fn unavailable(dir: &HostDir) -> Option<String> {
 
 /// Checks the offers of an agent with this map of ids, and leaves out those that are [`unavailable`]. No sandbox may reach
 /// the `private` paths. Blocks.
-pub fn check(dirs: &[HostDir], ids: IdMap, private: &[PathBuf]) -> Result<Vec<Offer>, String> {
+pub fn check(dirs: &[HostDir], ids: IdMap, private: &[PathBuf]) -> Result<Vec<Offer>, HostProblem> {
     if dirs.len() > MAX_OFFERS {
-        return Err(format!("--host-dir is given {} times; the limit is {MAX_OFFERS}", dirs.len()));
+        return Err(format!("--host-dir is given {} times; the limit is {MAX_OFFERS}", dirs.len()).into());
     }
     let private: Vec<PathBuf> = private.iter().filter_map(|path| path.canonicalize().ok()).collect();
-    let offer = |(index, dir): (usize, &HostDir)| {
-        check_against(dir, &dirs[..index], dirs).and_then(|()| check_one(dir, ids, &private)).map_err(|why| {
+    let mut offers = Vec::new();
+    for (index, dir) in dirs.iter().enumerate() {
+        if let Some(why) = unavailable(dir) {
+            tracing::warn!("{why}");
+            continue;
+        }
+        let offer = check_against(dir, &dirs[..index], dirs).and_then(|()| check_one(dir, ids, &private));
+        offers.push(offer.map_err(|why| {
             format!("cannot offer {} as host directory {}: {why}", dir.path.display(), dir.name)
-        })
-    };
-    let is_available =
-        |(_, dir): &(usize, &HostDir)| unavailable(dir).inspect(|why| tracing::warn!("{why}")).is_none();
-    dirs.iter().enumerate().filter(is_available).map(offer).collect()
+        })?);
+    }
+    Ok(offers)
 }
 
+/// Checks that an offer conflicts with no other.
 fn check_against(dir: &HostDir, earlier: &[HostDir], all: &[HostDir]) -> Result<(), String> {
     if dir.namespaces.len() > MAX_NAMESPACES {
         return Err(format!("it has more than {MAX_NAMESPACES} namespaces"));
@@ -170,6 +176,7 @@ fn check_against(dir: &HostDir, earlier: &[HostDir], all: &[HostDir]) -> Result<
     })
 }
 
+/// Checks that an offer gives sandboxes neither the agent's files nor the host's root.
 fn check_one(dir: &HostDir, ids: IdMap, private: &[PathBuf]) -> Result<Offer, String> {
     if !dir.path.is_absolute() {
         return Err("the path must be absolute".to_owned());
@@ -193,6 +200,7 @@ fn check_one(dir: &HostDir, ids: IdMap, private: &[PathBuf]) -> Result<Offer, St
     if owner.is_some_and(|owner| owner.uid.max(owner.gid) >= FIRST_HOST_ID) {
         return Err("it belongs to an id of containers; remove `:owner`".to_owned());
     }
+    // With `:owner`, new files belong to that owner. Otherwise container root is the host's unless ids are mapped.
     let writes_as_root = owner.map_or(ids == IdMap::Identity, |owner| owner.uid == 0 || owner.gid == 0);
     let needs_nosuid = dir.writable && writes_as_root;
     if needs_nosuid && !mount_flags(&opened).map_err(unusable)?.contains(StatVfsMountFlags::NOSUID) {
@@ -284,7 +292,7 @@ mod tests {
             (&["a=$/a"; MAX_OFFERS + 1], "the limit is 32"),
         ] {
             let refusal = checked(texts).unwrap_err();
-            assert!(refusal.contains(why), "{texts:?}: {refusal}");
+            assert!(refusal.reason.contains(why), "{texts:?}: {refusal}");
         }
     }
 

@@ -29,11 +29,11 @@ use crate::files::{self, Durability, FileFault};
 const VERSION: u32 = 1;
 /// The time allowed for SIGKILL to end all of a sandbox's processes. It takes milliseconds unless the host is
 /// overloaded.
-const KILLING: Duration = Duration::from_millis(500);
-/// The tolerated clock drift between two hosts: 2%. Working clocks stay within 0.1%.
-const DRIFT: u32 = 50;
+const KILL_TIME: Duration = Duration::from_millis(500);
+/// The clocks of two hosts may drift by one part in this many, which is 2%. Working clocks stay within 0.1%.
+const DRIFT_DIVISOR: u32 = 50;
 /// The delay before a failed write is retried.
-const WRITE_AGAIN: Duration = Duration::from_millis(200);
+const WRITE_RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// How long after the newest acknowledged heartbeat was sent a sandbox must be dead.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -47,7 +47,7 @@ pub struct LeaseTerms {
 impl LeaseTerms {
     /// The time from sending an acknowledged heartbeat to the kill, so that the sandbox is dead when the lease expires.
     pub fn kill_after(&self) -> Duration {
-        self.length.saturating_sub(KILLING + self.length / DRIFT)
+        self.length.saturating_sub(KILL_TIME + self.length / DRIFT_DIVISOR)
     }
 
     /// When the sandbox is killed if the heartbeat that was sent at `acknowledged` remains the newest.
@@ -119,7 +119,7 @@ impl LeaseFlusher {
 
     /// Records that the heartbeat sent at `sent` was acknowledged, as learned at `known`.
     pub fn acknowledged(&self, sent: BootTime, known: BootTime) {
-        self.heard.send_if_modified(|acknowledged| acknowledged.take(sent, known));
+        self.heard.send_if_modified(|acknowledged| acknowledged.record(sent, known));
     }
 
     /// Whether a sandbox with these terms may start now. Waits up to `timeout` until the shim can read the current
@@ -129,8 +129,9 @@ impl LeaseFlusher {
     /// Other sessions and later acknowledgements do not count. An agent that was stopped for longer than its lease
     /// wakes up to stale buffered creates, and is then acknowledged by a leader that has started the sandbox elsewhere.
     pub async fn holds(&self, terms: LeaseTerms, heard: Option<BootTime>, timeout: Duration) -> bool {
-        let lives = || heard.is_some_and(|at| terms.deadline(at) > BootTime::now());
-        lives() && self.is_written(timeout).await && lives()
+        let is_valid = || heard.is_some_and(|at| terms.deadline(at) > BootTime::now());
+        // The lease may expire during the wait.
+        is_valid() && self.is_written(timeout).await && is_valid()
     }
 
     /// Whether a lease under these terms has held from `since` until now.
@@ -164,7 +165,7 @@ impl LeaseFlusher {
                 }
                 Ok(Err(fault)) => {
                     tracing::error!(%fault, source = %fault.source, "cannot write the lease file");
-                    token.run_until_cancelled(tokio::time::sleep(WRITE_AGAIN)).await;
+                    token.run_until_cancelled(tokio::time::sleep(WRITE_RETRY_DELAY)).await;
                     heard.mark_changed();
                 }
                 Err(error) => tracing::error!(%error, "the task that writes the lease file failed"),

@@ -148,6 +148,7 @@ impl Ledger {
         if files::read_if_there(&mark)?.is_some() {
             return Err(LedgerError::Duplicate { path: mark });
         }
+        // Each run has its own number, so that commands for an earlier one are refused.
         record.start += 1;
         let mut ledger = Self { path, record: record.clone(), _lock: lock };
         ledger.write(record)?;

@@ -23,6 +23,7 @@ use sandkeeper_volumes::{Inventory, Volumes};
 use tokio::sync::watch;
 
 use crate::capacity::Capacity;
+use crate::errors::HostProblem;
 
 /// The values of the label `state`.
 pub const STATES: [&str; 5] = ["starting", "running", "stopping", "exited", "failed"];
@@ -130,12 +131,18 @@ pub struct Snapshot {
 /// One agent's part of the metrics. It counts until it is dropped.
 pub struct Source {
     snapshot: Mutex<Snapshot>,
-    volumes: Option<(watch::Receiver<Inventory>, watch::Receiver<v1::VolumeStatus>)>,
+    volumes: Option<VolumeSource>,
+}
+
+struct VolumeSource {
+    inventory: watch::Receiver<Inventory>,
+    status: watch::Receiver<v1::VolumeStatus>,
 }
 
 impl Source {
     pub fn register(volumes: Option<&Volumes>) -> Arc<Self> {
-        let volumes = volumes.map(|volumes| (volumes.inventory(), volumes.status()));
+        let volumes =
+            volumes.map(|volumes| VolumeSource { inventory: volumes.inventory(), status: volumes.status() });
         let source = Arc::new(Self { snapshot: Mutex::default(), volumes });
         SOURCES.lock().push(Arc::downgrade(&source));
         source
@@ -184,11 +191,11 @@ pub async fn serve(
     address: Option<SocketAddr>,
     data_dir: &Path,
     agents: usize,
-) -> Result<Option<Endpoint>, String> {
+) -> Result<Option<Endpoint>, HostProblem> {
     let Some(address) = address else { return Ok(None) };
     let started = Endpoint::start(address, Process { agents, data_dir: data_dir.to_owned() }).await;
     let advice = "choose another address with --listen-http";
-    started.map(Some).map_err(|error| format!("cannot listen on {address}: {error}; {advice}"))
+    started.map(Some).map_err(|error| format!("cannot listen on {address}: {error}; {advice}").into())
 }
 
 struct Process {
@@ -251,7 +258,9 @@ fn gauge(to: &mut Registry, name: &str, help: &str, value: u64) {
 }
 
 fn register_snapshots(to: &mut Registry, sources: &[Arc<Source>]) {
-    let [sandboxes, capacity, allocated] = [(); 3].map(|()| Family::<Labels<1>, Number>::default());
+    let sandboxes = Family::<Labels<1>, Number>::default();
+    let capacity = Family::<Labels<1>, Number>::default();
+    let allocated = Family::<Labels<1>, Number>::default();
     let mut sessions = 0;
     for agent in sources.iter().map(|source| *source.snapshot.lock()) {
         sessions += agent.sessions;
@@ -279,7 +288,7 @@ fn register_volumes(to: &mut Registry, sources: &[Arc<Source>]) {
     let mut bytes = 0;
     let mut transfers = 0;
     let mut failing = 0;
-    for (inventory, status) in sources.iter().filter_map(|source| source.volumes.as_ref()) {
+    for VolumeSource { inventory, status } in sources.iter().filter_map(|source| source.volumes.as_ref()) {
         for copy in &inventory.borrow().copies {
             copies += 1;
             mounted += u64::from(copy.mounted);

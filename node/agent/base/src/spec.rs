@@ -22,10 +22,6 @@ pub use self::trust::*;
 pub use self::volume::{HOME, VolumeKind, VolumeSpec, in_mount_order, is_reserved};
 use crate::capacity::Capacity;
 
-/// The label in which a parsed image configuration keeps `Healthcheck` and `Shell`, as a JSON object. Only Docker's format
-/// defines these fields.
-pub const DOCKER_FIELDS_LABEL: &str = "sandkeeper/docker-fields";
-
 /// The longest sandbox id: a UUID has 36 characters, an adopted sandbox's name up to 63.
 const MAX_ID: usize = 128;
 
@@ -167,7 +163,7 @@ pub enum Check {
     Command(Vec<String>),
     /// This port accepts a connection.
     Tcp(u16),
-    /// A GET is answered with a status from 200 to 399.
+    /// The response to a GET has a status from 200 to 399.
     Http {
         /// The port.
         port: u16,

@@ -18,7 +18,7 @@ pub struct Order {
     pub spec: Arc<SandboxSpec>,
     /// When it expires, if ever.
     pub expires_at: Option<BootTime>,
-    /// The same as the cluster has recorded it. It is only reported, and is unknown after a restart.
+    /// The expiry in Unix nanoseconds, as the cluster has recorded it. It is only reported, and is unknown after a restart.
     pub expire_time: Option<i64>,
     /// When it must be dead without contact with a leader. `None`: it may keep running.
     pub lease: Option<LeaseTerms>,
@@ -139,7 +139,7 @@ pub struct IdleCount {
 /// A sandbox's lifecycle phase on this agent.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Phase {
-    /// The placeholder: the runtime has been told to start it.
+    /// The placeholder: the runtime is starting it.
     Creating {
         /// Its start has timed out, and is being cancelled.
         late: bool,
@@ -251,7 +251,7 @@ impl Sandbox {
         self.keep_probing && self.phase == Phase::Running
     }
 
-    /// The same sandbox in another phase.
+    /// A copy of this sandbox in another phase.
     pub fn in_phase(&self, phase: Phase) -> Self {
         Self { phase, ..self.clone() }
     }
@@ -274,6 +274,7 @@ impl Sandbox {
             | Phase::Stopping { ended: false, next: None, .. } => self.order.spec.needs(),
             Phase::Stopping { ended: true, next: Some(next), .. } => next.spec.needs(),
             Phase::Stopping { ended: false, next: Some(next), .. } => {
+                // The two generations never run at once, so the larger need covers both.
                 let old = self.order.spec.needs();
                 let new = next.spec.needs();
                 Capacity {

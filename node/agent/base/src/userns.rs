@@ -68,8 +68,14 @@ impl IdMap {
 
     /// The map of one sandbox on an agent with this map. Root of a nesting container is never the host's.
     #[must_use]
-    pub fn of(self, sandbox: &SandboxSpec) -> Self {
+    pub fn for_sandbox(self, sandbox: &SandboxSpec) -> Self {
         if self == Self::Identity && sandbox.nesting() { Self::Shifted } else { self }
+    }
+
+    /// The earlier name of [`Self::for_sandbox`].
+    #[must_use]
+    pub fn of(self, sandbox: &SandboxSpec) -> Self {
+        self.for_sandbox(sandbox)
     }
 
     /// The host id of a container's id. An id that has no mapping becomes nobody, or root if the agent is rootless.

@@ -46,7 +46,7 @@ impl Acknowledged {
 
     /// Records that the heartbeat sent at `sent` was acknowledged, as learned at `known`. Returns false if a newer one
     /// is already acknowledged.
-    pub(super) fn take(&mut self, sent: BootTime, known: BootTime) -> bool {
+    pub(super) fn record(&mut self, sent: BootTime, known: BootTime) -> bool {
         if sent <= self.newest {
             return false;
         }
@@ -101,7 +101,7 @@ mod tests {
     fn acknowledged(seconds: &[u64]) -> Acknowledged {
         let mut acknowledged = Acknowledged::default();
         for second in seconds {
-            assert!(acknowledged.take(at(*second), at(*second)));
+            assert!(acknowledged.record(at(*second), at(*second)));
         }
         acknowledged
     }
@@ -126,10 +126,10 @@ mod tests {
     fn a_gap_lasts_until_the_acknowledgement_is_received() {
         let mut late = acknowledged(&[100]);
         // The agent was stopped while the acknowledgement sat in its buffers.
-        assert!(late.take(at(101), at(110)));
+        assert!(late.record(at(101), at(110)));
         assert_eq!(late.end_of(terms(5), at(100)), terms(5).deadline(at(100)));
-        assert!(!late.take(at(101), at(111)), "one of another session, no newer");
-        assert!(!late.take(at(99), at(111)));
+        assert!(!late.record(at(101), at(111)), "one of another session, no newer");
+        assert!(!late.record(at(99), at(111)));
         assert_eq!(late.newest(), at(101));
     }
 
@@ -166,7 +166,7 @@ mod tests {
                 let sent = BootTime(newest.0 + pause * SECOND / 10);
                 known = BootTime(known.0.max(sent.0 + delay * SECOND / 10));
                 all.push((newest, known));
-                kept.take(sent, known);
+                kept.record(sent, known);
                 joined |= kept.gaps.len() == MAX_GAPS;
                 newest = sent;
             }

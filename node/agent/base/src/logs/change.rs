@@ -23,8 +23,15 @@ static INSTANCE: Mutex<Option<Instance>> = Mutex::new(None);
 
 struct Instance {
     inotify: Arc<OwnedFd>,
-    /// By watch descriptor: what its event cancels, and the number of its users.
-    watches: HashMap<i32, (CancellationToken, usize)>,
+    /// By watch descriptor.
+    watches: HashMap<i32, Watch>,
+}
+
+#[derive(Default)]
+struct Watch {
+    /// Cancelled by the watch's first event.
+    happened: CancellationToken,
+    users: usize,
 }
 
 /// The next change of a file. Create it before reading the file, so that no change is missed.
@@ -36,7 +43,7 @@ pub struct Change {
 
 impl Change {
     /// `None` if the file is missing or a limit of the kernel is reached. The caller then polls. Blocks.
-    pub fn of(file: &Path) -> Option<Self> {
+    pub fn watch(file: &Path) -> Option<Self> {
         static WARNED: Once = Once::new();
         let warn = |error: &io::Error| {
             if error.kind() != io::ErrorKind::NotFound {
@@ -44,10 +51,10 @@ impl Change {
                 WARNED.call_once(|| tracing::warn!(%error, "cannot watch a log, so it is polled; {advice}"));
             }
         };
-        Self::watch(file).inspect_err(warn).ok()
+        Self::try_watch(file).inspect_err(warn).ok()
     }
 
-    fn watch(file: &Path) -> io::Result<Self> {
+    fn try_watch(file: &Path) -> io::Result<Self> {
         // The lock keeps the thread from handling the event before the watch is registered.
         let mut instance = INSTANCE.lock();
         let instance = match &mut *instance {
@@ -57,9 +64,9 @@ impl Change {
         // Without MASK_ADD, an existing watch would miss events while its mask is replaced.
         let flags = EVENTS | WatchFlags::ONESHOT | WatchFlags::MASK_ADD;
         let descriptor = inotify::add_watch(&instance.inotify, file, flags)?;
-        let (happened, users) = instance.watches.entry(descriptor).or_default();
-        *users += 1;
-        Ok(Self { descriptor, happened: happened.clone() })
+        let watch = instance.watches.entry(descriptor).or_default();
+        watch.users += 1;
+        Ok(Self { descriptor, happened: watch.happened.clone() })
     }
 
     /// Whether the file may have changed.
@@ -77,10 +84,10 @@ impl Drop for Change {
     fn drop(&mut self) {
         if let Some(instance) = &mut *INSTANCE.lock()
             && !self.has_happened()
-            && let Some((_, users)) = instance.watches.get_mut(&self.descriptor)
+            && let Some(watch) = instance.watches.get_mut(&self.descriptor)
         {
-            *users -= 1;
-            if *users == 0 {
+            watch.users -= 1;
+            if watch.users == 0 {
                 instance.end(self.descriptor);
             }
         }
@@ -96,7 +103,7 @@ impl Instance {
     }
 
     fn end(&mut self, descriptor: i32) {
-        if let Some((happened, _)) = self.watches.remove(&descriptor) {
+        if let Some(Watch { happened, .. }) = self.watches.remove(&descriptor) {
             // After an event, the kernel has removed it already.
             let _ = inotify::remove_watch(&self.inotify, descriptor);
             happened.cancel();
@@ -120,7 +127,9 @@ fn dispatch(inotify: &OwnedFd) {
         }
     }
     let mut instance = INSTANCE.lock();
-    for (happened, _) in instance.take().into_iter().flat_map(|instance| instance.watches.into_values()) {
+    for Watch { happened, .. } in
+        instance.take().into_iter().flat_map(|instance| instance.watches.into_values())
+    {
         happened.cancel();
     }
 }
@@ -136,9 +145,9 @@ mod tests {
     async fn readers_share_a_watch_that_only_their_own_log_ends() {
         let dir = tempfile::tempdir().unwrap();
         let [log, quiet] = ["a.log", "b.log"].map(|name| dir.path().join(name));
-        assert!(Change::of(&quiet).is_none());
+        assert!(Change::watch(&quiet).is_none());
         fs::write(&quiet, "").unwrap();
-        let other = Change::of(&quiet).unwrap();
+        let other = Change::watch(&quiet).unwrap();
         let changes: [fn(&Path) -> io::Result<()>; 3] = [
             |log| fs::write(log, "more"),
             |log| fs::rename(log, log.with_extension("1")),
@@ -146,7 +155,7 @@ mod tests {
         ];
         for change in changes {
             let _open = fs::File::create(&log).unwrap();
-            let [first, second] = [(); 2].map(|()| Change::of(&log).unwrap());
+            let [first, second] = [(); 2].map(|()| Change::watch(&log).unwrap());
             assert_eq!(first.descriptor, second.descriptor);
             drop(first);
             assert!(!second.has_happened());

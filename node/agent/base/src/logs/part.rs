@@ -13,7 +13,7 @@ use super::times::Times;
 use super::{older, times};
 
 /// How many bytes before a position its checksum covers.
-const CHECKED: u64 = 256;
+const CHECKSUM_BYTES: u64 = 256;
 
 /// An open log file and its timestamps.
 #[derive(Debug)]
@@ -44,7 +44,7 @@ impl Part {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
             Err(error) => return Err(error),
         };
-        let id = FileId::of(&file.metadata()?);
+        let id = FileId::from_metadata(&file.metadata()?);
         Ok(Some(Self { file, id, times: Times::open(times)? }))
     }
 
@@ -65,15 +65,15 @@ impl Part {
 
     /// A checksum of the bytes just before `offset`.
     pub(super) fn checksum(&self, offset: u64) -> io::Result<u32> {
-        let mut bytes = vec![0; offset.min(CHECKED) as usize];
-        let read = self.file.read_at(&mut bytes, offset.saturating_sub(CHECKED))?;
+        let mut bytes = vec![0; offset.min(CHECKSUM_BYTES) as usize];
+        let read = self.file.read_at(&mut bytes, offset.saturating_sub(CHECKSUM_BYTES))?;
         Ok(crc32fast::hash(&bytes[..read]))
     }
 
     /// Whether the file still has the contents from which `checksum` was computed. Trimmed bytes count as unchanged.
     pub(super) fn is_unchanged(&self, offset: u64, checksum: u32) -> io::Result<bool> {
         Ok(self.size()? >= offset
-            && (self.checksum(offset)? == checksum || self.begin()? > offset.saturating_sub(CHECKED)))
+            && (self.checksum(offset)? == checksum || self.begin()? > offset.saturating_sub(CHECKSUM_BYTES)))
     }
 
     /// Whether a whole file between this one and `next` was rotated away. The rotation that deletes a file, and so

@@ -2,9 +2,9 @@
 
 use std::fs::Metadata;
 use std::os::unix::fs::MetadataExt;
-use std::time::UNIX_EPOCH;
 
 use prost::Message;
+use sandkeeper_system::unix_time;
 
 /// Identifies a file across renames. The inode alone does not, because a rotation frees one for the next file.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
@@ -17,9 +17,9 @@ pub(super) struct FileId {
 }
 
 impl FileId {
-    pub(super) fn of(metadata: &Metadata) -> Self {
-        let created = metadata.created().ok().and_then(|time| time.duration_since(UNIX_EPOCH).ok());
-        Self { inode: metadata.ino(), created: created.map_or(0, |time| time.as_nanos() as u64) }
+    pub(super) fn from_metadata(metadata: &Metadata) -> Self {
+        let created = metadata.created().map_or(0, |time| unix_time::since_epoch(time).as_nanos() as u64);
+        Self { inode: metadata.ino(), created }
     }
 }
 

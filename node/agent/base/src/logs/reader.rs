@@ -13,7 +13,7 @@ use super::times;
 use super::times::Times;
 
 /// The most bytes that are read at once.
-const CHUNK: usize = 32 * 1024;
+const CHUNK_BYTES: usize = 32 * 1024;
 
 /// Selects the output to read.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -30,6 +30,13 @@ pub struct Wanted {
     pub from: Option<Position>,
 }
 
+/// Where reading begins. A later start compares as greater.
+#[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+struct Start {
+    /// An index into [`Reader::parts`].
+    part: usize,
+    offset: u64,
+}
 /// Reads a log.
 #[derive(Debug)]
 pub struct Reader {
@@ -52,9 +59,9 @@ impl Reader {
     /// Opens a log at the first wanted byte. Returns `None` if there is no log.
     pub fn open(log: &Path, clock: Option<Arc<Clock>>, wanted: Wanted) -> io::Result<Option<Self>> {
         if let Some(clock) = &clock {
-            match clock.look(log) {
+            match clock.check(log) {
                 Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
-                looked => looked?,
+                checked => checked?,
             };
         }
         let parts = Part::open_all(log)?;
@@ -79,7 +86,7 @@ impl Reader {
     }
 
     fn start(&mut self, wanted: Wanted) -> io::Result<()> {
-        let mut start = (0, self.parts[0].begin()?);
+        let mut start = Start { part: 0, offset: self.parts[0].begin()? };
         if wanted.lines > 0 {
             start = start.max(self.start_of_tail(wanted.lines)?);
         }
@@ -90,8 +97,8 @@ impl Reader {
         if let Some(newest) = self.parts.last().filter(|_| !wanted.follow) {
             self.end = Some(Place { file: newest.id, offset: newest.size()? });
         }
-        self.parts.drain(..start.0);
-        self.offset = start.1;
+        self.parts.drain(..start.part);
+        self.offset = start.offset;
         Ok(())
     }
 
@@ -140,16 +147,16 @@ impl Reader {
             }
             // Read only as far as the clock has recorded, so that every byte has a timestamp.
             let end = match &self.clock {
-                Some(clock) if is_newest && self.timestamps => match clock.look(&self.log) {
+                Some(clock) if is_newest && self.timestamps => match clock.check(&self.log) {
                     // The log was removed with its sandbox. The open file is still readable.
                     Err(error) if error.kind() == ErrorKind::NotFound => u64::MAX,
-                    looked => looked?,
+                    checked => checked?,
                 },
                 _ => u64::MAX,
             };
             let end = end.min(last);
             let Some(part) = self.parts.first_mut() else { return Ok(Vec::new()) };
-            let mut bytes = vec![0; CHUNK.min(end.saturating_sub(self.offset) as usize)];
+            let mut bytes = vec![0; CHUNK_BYTES.min(end.saturating_sub(self.offset) as usize)];
             let read = part.file.read_at(&mut bytes, self.offset)?;
             // Check after the read, because bytes that were trimmed meanwhile read as zeros.
             let begin = part.begin()?;
@@ -190,7 +197,7 @@ impl Reader {
         match std::fs::metadata(&self.log) {
             Ok(metadata) if metadata.ino() == known.inode => return Ok(false),
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(false),
-            looked => looked?,
+            checked => checked?,
         };
         // After two rotations, both files are new.
         let newer: Vec<_> = Part::open_all(&self.log)?.into_iter().filter(|part| part.id != known).collect();
@@ -201,22 +208,22 @@ impl Reader {
     }
 
     /// The part and offset at which the last `lines` lines begin. A trailing newline does not begin a new line.
-    fn start_of_tail(&self, lines: u32) -> io::Result<(usize, u64)> {
+    fn start_of_tail(&self, lines: u32) -> io::Result<Start> {
         let mut found = 0;
         let mut is_end = true;
-        let mut chunk = vec![0; CHUNK];
+        let mut chunk = vec![0; CHUNK_BYTES];
         for (index, part) in self.parts.iter().enumerate().rev() {
             let first = part.begin()?;
             let mut end = part.size()?;
             while end > first {
-                let begin = end.saturating_sub(CHUNK as u64).max(first);
+                let begin = end.saturating_sub(CHUNK_BYTES as u64).max(first);
                 let bytes = &mut chunk[..(end - begin) as usize];
                 part.file.read_exact_at(bytes, begin)?;
                 for (at, byte) in bytes.iter().enumerate().rev() {
                     if *byte == b'\n' && !is_end {
                         found += 1;
                         if found == lines {
-                            return Ok((index, begin + at as u64 + 1));
+                            return Ok(Start { part: index, offset: begin + at as u64 + 1 });
                         }
                     }
                     is_end = false;
@@ -224,22 +231,22 @@ impl Reader {
                 end = begin;
             }
         }
-        Ok((0, 0))
+        Ok(Start::default())
     }
 
     /// The part and offset of the first output that is at most `ago` old.
-    fn start_of_recent(&self, ago: Duration) -> io::Result<(usize, u64)> {
+    fn start_of_recent(&self, ago: Duration) -> io::Result<Start> {
         let since = SystemTime::now().checked_sub(ago).map_or(0, millis);
-        let mut end = (0, 0);
+        let mut end = Start::default();
         for (index, part) in self.parts.iter().enumerate() {
-            end = (index, part.size()?);
+            end = Start { part: index, offset: part.size()? };
             let found = match &part.times {
                 Some(times) => times.since(since)?,
                 // Without timestamps, only the time of the last write is known.
                 None => (millis(part.file.metadata()?.modified()?) >= since).then_some(0),
             };
             if let Some(offset) = found {
-                return Ok((index, offset));
+                return Ok(Start { part: index, offset });
             }
         }
         Ok(end)
@@ -267,7 +274,7 @@ impl Reader {
             // The first entry is made after the first bytes were written.
             part.times = Times::open(&times(log))?;
         }
-        let found = part.times.as_mut().map(|times| times.of(offset)).transpose()?.flatten();
+        let found = part.times.as_mut().map(|times| times.millis_at(offset)).transpose()?.flatten();
         let Some(millis) = found else { return Ok("-                    ".to_owned()) };
         let time = SystemTime::UNIX_EPOCH + Duration::from_millis(millis);
         Ok(format!("{} ", humantime::format_rfc3339_seconds(time)))

@@ -41,6 +41,7 @@ impl Tail {
         let mut data = Vec::new();
         let mut entries = Vec::<Entry>::new();
         let mut is_cut = false;
+        // The newest file comes first, so each part goes in front of what has been read.
         for (file, stamps) in self.0 {
             let found = file.metadata()?;
             let length = found.len().min(bytes + margin - data.len() as u64);
@@ -50,6 +51,7 @@ impl Tail {
             is_cut |= start > 0;
             let mut own = stamps.map(|stamps| stamps.starting_at(start)).transpose()?.unwrap_or_default();
             if own.is_empty() {
+                // Without timestamps, only the time of the last write is known.
                 own.push(Entry { millis: found.mtime() as u64 * 1000, offset: 0 });
             }
             own.retain(|entry| entry.offset < length);
@@ -58,6 +60,7 @@ impl Tail {
             entries = own;
         }
         edit(&mut data);
+        // The margin has served the edit. Of the entries before the cut, only the last still dates any output.
         let excess = (data.len() as u64).saturating_sub(bytes);
         data.drain(..excess as usize);
         entries.drain(..entries.iter().rposition(|entry| entry.offset <= excess).unwrap_or(0));

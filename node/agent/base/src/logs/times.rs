@@ -108,7 +108,7 @@ impl Times {
     }
 
     /// When the output at `offset` was written. Fast for increasing offsets.
-    pub(crate) fn of(&mut self, offset: u64) -> io::Result<Option<u64>> {
+    pub(crate) fn millis_at(&mut self, offset: u64) -> io::Result<Option<u64>> {
         let count = self.count()?;
         if count == 0 || self.entry(self.at)?.offset > offset {
             return Ok(None);
@@ -155,7 +155,7 @@ mod tests {
         assert_eq!(times.since(999 * 5_000).unwrap(), Some(9_990));
         assert_eq!(times.since(1_000 * 5_000).unwrap(), None);
         for offset in [0, 9, 10, 11, 500, 7_777, 9_999, 20_000] {
-            assert_eq!(times.of(offset).unwrap(), Some((offset / 10).min(999) * 5_000), "{offset}");
+            assert_eq!(times.millis_at(offset).unwrap(), Some((offset / 10).min(999) * 5_000), "{offset}");
         }
         assert_eq!(times.last().unwrap().unwrap().offset, 9_990);
     }

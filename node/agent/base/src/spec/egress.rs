@@ -7,6 +7,8 @@ use prost::Message as _;
 use sandkeeper_egress::Policy;
 use sandkeeper_proto::v1;
 
+use crate::errors::SpecRefusal;
+
 /// A parsed plan. Its secrets are neither printed nor stored. Cheap to clone.
 #[derive(Clone, Default)]
 pub struct EgressPlan {
@@ -33,8 +35,8 @@ impl EgressPlan {
     /// The digest of rules that the leader does not know to be current.
     pub const UNKNOWN: u64 = 1;
 
-    /// The error is a message for users.
-    pub fn new(mut plan: v1::EgressPlan) -> Result<Self, String> {
+    /// Parses a plan. The stored form names the intercepted hosts, but lacks their headers, which are secrets.
+    pub fn new(mut plan: v1::EgressPlan) -> Result<Self, SpecRefusal> {
         let policy = Arc::new(Policy::new(&plan).map_err(|error| format!("egress: {error}"))?);
         let whole = Arc::new(plan.clone());
         for host in &mut plan.hosts {
@@ -60,7 +62,7 @@ impl EgressPlan {
 
     /// Like [`Self::new`], but a plan that cannot be read forbids everything.
     pub fn or_closed(plan: Result<v1::EgressPlan, String>) -> Self {
-        plan.and_then(Self::new).unwrap_or_else(|error| {
+        plan.and_then(|plan| Self::new(plan).map_err(|refusal| refusal.reason)).unwrap_or_else(|error| {
             tracing::error!(error, "cannot read a sandbox's egress rules; forbidding all of its egress");
             Self::of_networks(&[])
         })

@@ -91,7 +91,7 @@ pub fn bundle_in(dir: &Path) -> PathBuf {
     dir.join("authorities.crt")
 }
 
-/// The same for each of [`sandkeeper_supervisor::trust::FILES`].
+/// Where the agent keeps, in the directory `dir`, each of [`sandkeeper_supervisor::trust::FILES`].
 pub fn trust_files_in(dir: &Path) -> [PathBuf; 5] {
     paths(&bundle_in(dir).to_string_lossy()).map(PathBuf::from)
 }

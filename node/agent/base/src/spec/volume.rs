@@ -5,6 +5,8 @@ use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 
+use crate::errors::SpecRefusal;
+
 /// The mount path of a home.
 pub const HOME: &str = "/home/agent";
 /// The kernel's file systems, which a volume must not cover.
@@ -56,12 +58,12 @@ pub fn is_reserved(path: &Path) -> bool {
 }
 
 /// Validates the volumes of one sandbox, and sorts them so that parents are mounted before their children.
-pub fn in_mount_order(mut volumes: Vec<VolumeSpec>) -> Result<Vec<VolumeSpec>, String> {
+pub fn in_mount_order(mut volumes: Vec<VolumeSpec>) -> Result<Vec<VolumeSpec>, SpecRefusal> {
     for (index, volume) in volumes.iter().enumerate() {
         check_path(volume)?;
         for earlier in &volumes[..index] {
             if earlier.volume_id == volume.volume_id {
-                return Err(format!("volume {} is attached twice", volume.volume_id));
+                return Err(format!("volume {} is attached twice", volume.volume_id).into());
             }
             let is_same_place = if volume.path.is_empty() {
                 earlier.kind == volume.kind
@@ -69,11 +71,12 @@ pub fn in_mount_order(mut volumes: Vec<VolumeSpec>) -> Result<Vec<VolumeSpec>, S
                 Path::new(&earlier.path) == Path::new(&volume.path)
             };
             if is_same_place {
-                return Err(match volume.kind {
+                let reason = match volume.kind {
                     VolumeKind::Disk => "a sandbox can have only one disk".to_owned(),
                     VolumeKind::Machine => "a sandbox can have only one machine volume".to_owned(),
                     _ => format!("two volumes have the mount path {:?}", volume.path),
-                });
+                };
+                return Err(reason.into());
             }
         }
     }

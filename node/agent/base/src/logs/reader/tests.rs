@@ -64,13 +64,13 @@ fn tail(lines: u32) -> Wanted {
 
 #[test]
 fn a_tail_spans_rotated_files() {
-    let long = format!("{}\n{}\n", "a".repeat(3 * CHUNK), "b".repeat(2 * CHUNK));
+    let long = format!("{}\n{}\n", "a".repeat(3 * CHUNK_BYTES), "b".repeat(2 * CHUNK_BYTES));
     for (content, lines, wanted) in [
         ("one\ntwo\nthree\n", 2, "two\nthree\n"),
         ("one\ntwo\nthree", 2, "two\nthree"),
         ("one\n", 5, "one\n"),
         ("", 1, ""),
-        (long.as_str(), 1, &long[3 * CHUNK + 1..]),
+        (long.as_str(), 1, &long[3 * CHUNK_BYTES + 1..]),
         (long.as_str(), 2, &long),
     ] {
         let log = Log::new(content);
