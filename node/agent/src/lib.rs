@@ -17,14 +17,14 @@ pub use sandkeeper_agent_base::host_dirs::HostDir;
 pub use sandkeeper_agent_base::ledger::LedgerError;
 pub use sandkeeper_agent_core::error::AgentError;
 pub use sandkeeper_agent_network::NetworkFault;
-pub use sandkeeper_agent_runtimes::config::{
-    AgentConfig, Capacity, ContainerdConfig, OciConfig, ProcessConfig, QemuConfig, RuntimeConfig,
-    SimulatedConfig, TlsConfig, VolumesConfig,
-};
 pub use sandkeeper_agent_runtimes::host;
 pub use sandkeeper_agent_runtimes::runtime::oci::{ContainerSupport, check_containers};
 pub use sandkeeper_agent_runtimes::runtime::qemu::missing_for_qemu;
 pub use sandkeeper_agent_runtimes::runtime::{RuntimeFault, clean_up_volumes};
+pub use sandkeeper_agent_settings::{
+    AgentConfig, Capacity, ContainerdConfig, OciConfig, ProcessConfig, QemuConfig, RuntimeConfig,
+    SimulatedConfig, TlsConfig, VolumesConfig,
+};
 pub use sandkeeper_egress::UpstreamProxy;
 pub use sandkeeper_supervisor::trust::SYSTEM_BUNDLES;
 pub use validate::check as check_config;

@@ -3,7 +3,7 @@
 #![allow(missing_docs, reason = "the parts document these modules")]
 
 pub mod config {
-    pub use sandkeeper_agent_runtimes::config::{
+    pub use sandkeeper_agent_settings::{
         AcceleratorChoice, AgentConfig, Capacity, ContainerdConfig, CpuLevel, DEFAULT_HEARTBEAT_INTERVAL,
         DEFAULT_POOL, DEFAULT_PORT_RANGE, DEFAULT_PROCESSES, DEFAULT_SUBNET, DEFAULT_TERMINATE_GRACE,
         NetworkConfig, OciConfig, OnPressure, ProcessConfig, QemuConfig, Reserve, RuntimeConfig,

@@ -5,14 +5,14 @@ use std::sync::Arc;
 use futures::future::BoxFuture;
 use sandkeeper_agent_base::metrics;
 use sandkeeper_agent_core::agent::{drive, open_ledger};
-use sandkeeper_agent_core::control_nodes::ControlNodes;
+use sandkeeper_agent_core::control_nodes::{ControlNodes, Started};
 use sandkeeper_agent_core::error::AgentError;
 use sandkeeper_agent_core::essential::supervise;
-use sandkeeper_agent_runtimes::config::{AgentConfig, RuntimeConfig};
 use sandkeeper_agent_runtimes::runtime::Runtime;
 use sandkeeper_agent_runtimes::runtime::containerd::ContainerdRuntime;
 use sandkeeper_agent_runtimes::runtime::native::NativeRuntime;
 use sandkeeper_agent_runtimes::runtime::qemu::QemuRuntime;
+use sandkeeper_agent_settings::{AgentConfig, RuntimeConfig};
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
@@ -31,7 +31,10 @@ async fn serve(config: AgentConfig, token: CancellationToken) -> Result<(), Agen
     validate::check(&config)?;
     let _endpoint = match config.runtime {
         RuntimeConfig::Simulated(_) => None,
-        _ => metrics::serve(config.listen_http, &config.data_dir, 1).await.map_err(AgentError::Config)?,
+        _ => {
+            let endpoint = metrics::serve(config.listen_http, &config.data_dir, 1).await;
+            endpoint.map_err(|problem| AgentError::Config(problem.reason))?
+        }
     };
     let (exits, exited) = mpsc::channel(EXITS);
     // The ledger locks the data directory, so it is opened before the runtime.
@@ -60,6 +63,8 @@ async fn serve(config: AgentConfig, token: CancellationToken) -> Result<(), Agen
             Arc::new(opened?)
         }
     };
-    let Some((control_nodes, mut tasks)) = ControlNodes::start(&config, &token).await? else { return Ok(()) };
+    let Some(Started { control_nodes, mut tasks }) = ControlNodes::start(&config, &token).await? else {
+        return Ok(());
+    };
     supervise(&mut tasks, drive(config, ledger, runtime, exited, control_nodes, token.child_token())).await
 }

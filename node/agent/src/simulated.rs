@@ -6,10 +6,10 @@ use std::time::Duration;
 use rand::RngExt;
 use sandkeeper_agent_base::metrics;
 use sandkeeper_agent_core::agent;
-use sandkeeper_agent_core::control_nodes::ControlNodes;
+use sandkeeper_agent_core::control_nodes::{ControlNodes, Started};
 use sandkeeper_agent_core::error::AgentError;
-use sandkeeper_agent_runtimes::config::{AgentConfig, RuntimeConfig};
 use sandkeeper_agent_runtimes::runtime::simulated::Simulated;
+use sandkeeper_agent_settings::{AgentConfig, RuntimeConfig};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
@@ -31,9 +31,11 @@ pub async fn run(config: AgentConfig, token: CancellationToken) -> Result<(), Ag
         ));
     };
     let endpoint = metrics::serve(config.listen_http, &config.data_dir, simulated.count).await;
-    let _endpoint = endpoint.map_err(AgentError::Config)?;
+    let _endpoint = endpoint.map_err(|problem| AgentError::Config(problem.reason))?;
     let token = token.child_token();
-    let Some((control_nodes, _tasks)) = ControlNodes::start(&config, &token).await? else { return Ok(()) };
+    let Some(Started { control_nodes, tasks: _tasks }) = ControlNodes::start(&config, &token).await? else {
+        return Ok(());
+    };
     let mut agents = JoinSet::new();
     for index in 0..simulated.count {
         let token = token.clone();

@@ -2,7 +2,7 @@
 
 use sandkeeper_agent_core::error::AgentError;
 use sandkeeper_agent_network::unusable_subnet;
-use sandkeeper_agent_runtimes::config::{AgentConfig, RuntimeConfig, StoreAccess, is_shim};
+use sandkeeper_agent_settings::{AgentConfig, RuntimeConfig, StoreAccess, is_shim};
 use sandkeeper_store::StoreUrl;
 
 /// The control plane's limit on agent and pool names, in bytes.

@@ -1,4 +1,7 @@
-//! An agent's configuration.
+//! An agent's settings, and their defaults.
+//!
+//! Internal to Sandkeeper: any release may change it. Programs use `sandkeeper-agent`, which re-exports the settings
+//! in its module `config` and checks them before an agent starts.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -145,12 +148,10 @@ pub struct TlsConfig {
     pub join_token: Option<TokenSource>,
 }
 
-impl TlsConfig {
-    /// The files and directories that hold credentials.
-    pub(crate) fn paths(&self) -> Vec<PathBuf> {
-        let token = self.join_token.as_ref().and_then(TokenSource::path);
-        self.dir.as_deref().into_iter().chain(token).map(PathBuf::from).collect()
-    }
+/// The files and directories that hold credentials. It is no method, because the methods of [`TlsConfig`] are released.
+pub fn credential_paths(tls: &TlsConfig) -> Vec<PathBuf> {
+    let token = tls.join_token.as_ref().and_then(TokenSource::path);
+    tls.dir.as_deref().into_iter().chain(token).map(PathBuf::from).collect()
 }
 
 /// The runtime of an agent and its settings.
@@ -222,7 +223,7 @@ impl Default for ProcessConfig {
 }
 
 /// The runtime class of a sandbox that names none. Every agent with containers has it.
-pub(crate) const DEFAULT_CLASS: &str = "runc";
+pub const DEFAULT_CLASS: &str = "runc";
 
 /// Settings of the runtime `containerd`.
 #[derive(Clone, Debug)]
@@ -276,7 +277,7 @@ impl Default for ContainerdConfig {
     }
 }
 
-/// Settings of the runtime `oci`. Without root, the process must have called [`sandkeeper_agent_shim::rootless::enter`].
+/// Settings of the runtime `oci`. Without root, the process must have called `rootless::enter`.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct OciConfig {
