@@ -6,12 +6,13 @@ use std::collections::{HashMap, VecDeque};
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, Ordering};
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use sandkeeper_agent_base::table::{Phase, Sandbox};
 use sandkeeper_async::blocking;
 use sandkeeper_proto::v1;
+use sandkeeper_system::unix_time;
 use tokio::sync::OnceCell;
 use tokio::time::sleep;
 
@@ -33,9 +34,14 @@ pub struct History {
     generation: u64,
     counters: OnceCell<Option<Counters>>,
     rounds_to_skip: AtomicU8,
-    /// The last reading of the CPU time.
-    previous: Mutex<Option<(Instant, Duration)>>,
+    previous: Mutex<Option<Reading>>,
     samples: Mutex<VecDeque<v1::UsageSample>>,
+}
+
+/// A sandbox's total CPU time at one moment.
+struct Reading {
+    time: Instant,
+    cpu_time: Duration,
 }
 
 impl Histories {
@@ -70,7 +76,8 @@ impl Histories {
     pub async fn record(&self, runtime: &dyn Measurement) -> Infallible {
         loop {
             sleep(INTERVAL).await;
-            let due: Vec<_> = self.0.lock().values().filter(|history| history.is_due()).cloned().collect();
+            let due: Vec<_> =
+                self.0.lock().values().filter(|history| history.count_round()).cloned().collect();
             for history in &due {
                 history.counters.get_or_init(|| runtime.counters(&history.sandbox_id)).await;
             }
@@ -97,8 +104,8 @@ impl History {
         self.rounds_to_skip.store(0, Ordering::Relaxed);
     }
 
-    /// Counts one round.
-    fn is_due(&self) -> bool {
+    /// Counts one round, and returns whether the sandbox is sampled in it.
+    fn count_round(&self) -> bool {
         self.rounds_to_skip
             .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1))
             .is_err()
@@ -107,17 +114,19 @@ impl History {
     /// The first call only starts the measurement. Blocks.
     fn sample(&self) {
         let Some(Some(counters)) = self.counters.get() else { return };
-        let (Some(cpu_time), now) = (counters.cpu_time(), Instant::now()) else { return };
-        let Some((then, before)) = self.previous.lock().replace((now, cpu_time)) else { return };
-        let used = cpu_time.saturating_sub(before);
-        let cpu_millis = (used.div_duration_f64(now - then) * 1_000.0).round() as u64;
+        let Some(cpu_time) = counters.cpu_time() else { return };
+        let now = Instant::now();
+        let previous = self.previous.lock().replace(Reading { time: now, cpu_time });
+        let Some(previous) = previous else { return };
+        let used = cpu_time.saturating_sub(previous.cpu_time);
+        let cpu_millis = (used.div_duration_f64(now - previous.time) * 1_000.0).round() as u64;
         if cpu_millis == 0 {
             self.rounds_to_skip.store(IDLE_ROUNDS, Ordering::Relaxed);
         }
         // A sandbox that has not run has allocated nothing, and the kernel is slow to sum up its memory.
         let unchanged = self.samples.lock().back().filter(|_| used.is_zero()).map(|last| last.memory_bytes);
         let memory_bytes = unchanged.unwrap_or_else(|| counters.memory_bytes());
-        let time = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_nanos() as i64;
+        let time = unix_time::now_nanos();
         let mut samples = self.samples.lock();
         if samples.len() == MAX_SAMPLES {
             samples.pop_front();

@@ -2,7 +2,7 @@
 //!
 //! Internal to Sandkeeper: any release may change it. Programs use `sandkeeper-agent`.
 //!
-//! It owns the agent's settings, and the traits of a [`runtime::Runtime`] with their implementations. It touches shims, images,
+//! It owns the traits of a [`runtime::Runtime`] and their implementations. It touches shims, images,
 //! networks, volumes, containerd and QEMU. It does not decide which sandboxes exist.
 
 #![allow(
@@ -11,7 +11,6 @@
     reason = "only sibling crates use what is not re-exported"
 )]
 
-pub mod config;
 pub mod duplex;
 pub mod history;
 pub mod host;

@@ -12,6 +12,7 @@ use std::{fs, io};
 use sandkeeper_agent_base::boottime::BootTime;
 use sandkeeper_agent_base::causes::with_causes;
 use sandkeeper_agent_base::files::{self, Durability, FileFault};
+use sandkeeper_agent_base::message_error;
 use sandkeeper_agent_base::spec::{Check, Probe, SandboxSpec};
 use sandkeeper_proto::v1;
 use sandkeeper_proto::v1::exec_output::Output;
@@ -27,8 +28,12 @@ const FAILURES_UNTIL_NOT_READY: u32 = 3;
 /// The shortest period of a probe that has succeeded. Short periods are meant to speed up a start.
 const SHORTEST_REPEAT: Duration = Duration::from_secs(1);
 
+message_error! {
+    /// Why an attempt of a probe has failed, or why the probe has given up.
+    pub struct ProbeFailure;
+}
 /// Repeats `attempt` until it has failed several times in a row. Returns the last reason.
-pub async fn wait_until_not_ready<F: Future<Output = Result<(), String>>>(
+pub async fn wait_until_not_ready<F: Future<Output = Result<(), ProbeFailure>>>(
     probe: &Probe,
     attempt: impl Fn() -> F,
 ) -> String {
@@ -37,7 +42,7 @@ pub async fn wait_until_not_ready<F: Future<Output = Result<(), String>>>(
         sleep(probe.period.max(SHORTEST_REPEAT)).await;
         match within(probe.timeout, probe, attempt()).await {
             Ok(()) => failures = 0,
-            Err(reason) if failures + 1 == FAILURES_UNTIL_NOT_READY => return reason,
+            Err(failure) if failures + 1 == FAILURES_UNTIL_NOT_READY => return failure.reason,
             Err(_) => failures += 1,
         }
     }
@@ -46,19 +51,21 @@ pub async fn wait_until_not_ready<F: Future<Output = Result<(), String>>>(
 async fn within(
     time: Duration,
     probe: &Probe,
-    attempt: impl Future<Output = Result<(), String>>,
-) -> Result<(), String> {
-    timeout(time, attempt).await.unwrap_or_else(|_| Err(format!("{} timed out after {time:?}", probe.check)))
+    attempt: impl Future<Output = Result<(), ProbeFailure>>,
+) -> Result<(), ProbeFailure> {
+    timeout(time, attempt)
+        .await
+        .unwrap_or_else(|_| Err(format!("{} timed out after {time:?}", probe.check).into()))
 }
 
 /// Repeats `attempt` on the probe's schedule until it succeeds. Each attempt is bounded by the probe's timeout, and each failure
 /// is passed to `report`. `Err` is the reason for giving up.
-pub async fn wait_until_ready<F: Future<Output = Result<(), String>>>(
+pub async fn wait_until_ready<F: Future<Output = Result<(), ProbeFailure>>>(
     probe: &Probe,
     until: Option<BootTime>,
     attempt: impl Fn() -> F,
     mut report: impl FnMut(String),
-) -> Result<(), String> {
+) -> Result<(), ProbeFailure> {
     let mut last = "the probe has not run yet".to_owned();
     let rest = |wanted: Duration| until.map_or(wanted, |until| wanted.min(BootTime::now().until(until)));
     sleep(rest(probe.initial_delay)).await;
@@ -67,35 +74,35 @@ pub async fn wait_until_ready<F: Future<Output = Result<(), String>>>(
         if time.is_zero() {
             break;
         }
-        let Err(reason) = within(time, probe, attempt()).await else { return Ok(()) };
-        last = reason;
+        let Err(failure) = within(time, probe, attempt()).await else { return Ok(()) };
+        last = failure.reason;
         if tries == probe.failure_threshold {
-            return Err(format!("not ready after {tries} attempts: {last}"));
+            return Err(format!("not ready after {tries} attempts: {last}").into());
         }
         report(format!("not ready: {last}"));
         sleep(rest(probe.period)).await;
     }
-    Err(format!("not ready within the start timeout: {last}"))
+    Err(format!("not ready within the start timeout: {last}").into())
 }
 
 /// Makes one attempt. The caller bounds its duration.
-pub async fn check(runtime: &dyn Tasks, sandbox: &SandboxSpec, check: &Check) -> Result<(), String> {
+pub async fn check(runtime: &dyn Tasks, sandbox: &SandboxSpec, check: &Check) -> Result<(), ProbeFailure> {
     let dial = |port: u16| async move {
         let dialled = runtime.dial(sandbox, port).await;
         dialled.map_err(|error| format!("cannot connect to port {port}: {error}"))
     };
     match check {
-        Check::Tcp(port) => dial(*port).await.map(drop),
+        Check::Tcp(port) => Ok(dial(*port).await.map(drop)?),
         Check::Http { port, path } => {
             let status = get_status_over(dial(*port).await?, "localhost", &request_target(path)).await;
             match status.map_err(|error| format!("{check} failed: {}", with_causes(&error)))? {
                 200..=399 => Ok(()),
-                status => Err(format!("{check} returned status {status}")),
+                status => Err(format!("{check} returned status {status}").into()),
             }
         }
         Check::Command(command) => match run(runtime, &sandbox.sandbox_id, command).await? {
             0 => Ok(()),
-            code => Err(format!("{check} exited with code {code}")),
+            code => Err(format!("{check} exited with code {code}").into()),
         },
     }
 }
@@ -141,7 +148,7 @@ async fn run_without_supervisor(
     };
     // Dropping this any earlier would stop the command.
     drop(requests);
-    ended
+    ended.map_err(|error| error.reason)
 }
 
 /// The request target for a probe's `path`. The API accepts every visible ASCII character, but hyper rejects a few, so those
@@ -202,8 +209,8 @@ mod tests {
     use tokio::net::{TcpListener, TcpStream};
 
     use super::*;
-    use crate::config::{SimulatedConfig, VolumesConfig};
     use crate::runtime::simulated::Simulated;
+    use sandkeeper_agent_settings::{SimulatedConfig, VolumesConfig};
 
     fn probe(check: Check) -> Probe {
         let time = Duration::from_millis(100);
@@ -238,7 +245,7 @@ mod tests {
             std::future::pending::<Infallible>().await
         };
         let result = tokio::select! {
-            result = wait_until_ready(&probe, None, || check(&runtime, &spec, &probe.check), drop) => result,
+            result = wait_until_ready(&probe, None, || check(&runtime, &spec, &probe.check), drop) => result.map_err(|failure| failure.reason),
             never = server => match never {},
         };
         (result, request)
@@ -303,7 +310,7 @@ mod tests {
         let port = listener.local_addr().unwrap().port();
         assert_eq!(check(&runtime(), &SandboxSpec::default(), &Check::Tcp(port)).await, Ok(()));
         drop(listener);
-        let tried = check(&runtime(), &SandboxSpec::default(), &Check::Tcp(port)).await.unwrap_err();
+        let tried = check(&runtime(), &SandboxSpec::default(), &Check::Tcp(port)).await.unwrap_err().reason;
         assert!(tried.starts_with(&format!("cannot connect to port {port}: ")), "{tried}");
     }
 
@@ -314,9 +321,10 @@ mod tests {
             let mut reported = Vec::new();
             let third_time = || async {
                 let tries = tries.fetch_add(1, Ordering::Relaxed) + 1;
-                if tries < 3 { Err(format!("try {tries}")) } else { Ok(()) }
+                if tries < 3 { Err(format!("try {tries}").into()) } else { Ok(()) }
             };
-            (wait_until_ready(&probe, until, third_time, |what| reported.push(what)).await, reported)
+            let result = wait_until_ready(&probe, until, third_time, |what| reported.push(what)).await;
+            (result.map_err(|failure| failure.reason), reported)
         };
         let time = Duration::from_millis(1);
         let probe = Probe { period: time, timeout: 1_000 * time, ..probe(Check::Tcp(1)) };

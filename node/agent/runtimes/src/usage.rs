@@ -6,10 +6,9 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use sandkeeper_agent_network::Connection;
 use tokio::sync::{OnceCell, watch};
 use tokio::time::{Instant, sleep_until, timeout};
-
-use sandkeeper_agent_network::Connection;
 
 /// How long a new tunnel waits for a thaw. A control node may see a resume before the agent has received it.
 const THAW_WAIT: Duration = Duration::from_secs(3);
@@ -97,17 +96,20 @@ impl Usage {
         T: Future<Output = Option<Duration>>,
     {
         let mut in_use = Some(self.enter());
-        let mut last = (Instant::now(), cpu_time().await);
+        let mut last_time = Instant::now();
+        let mut last_total = cpu_time().await;
         loop {
             tokio::time::sleep(sample_interval(idle_timeout)).await;
-            let sample = (Instant::now(), cpu_time().await);
-            let used = sample.1.zip(last.1).map(|(new, old)| new.saturating_sub(old));
-            if used.is_some_and(|used| used >= (sample.0 - last.0).saturating_mul(cpu_millis) / 1_000) {
+            let time = Instant::now();
+            let total = cpu_time().await;
+            let used = total.zip(last_total).map(|(new, old)| new.saturating_sub(old));
+            if used.is_some_and(|used| used >= (time - last_time).saturating_mul(cpu_millis) / 1_000) {
                 in_use.get_or_insert_with(|| self.enter());
             } else {
                 in_use = None;
             }
-            last = sample;
+            last_time = time;
+            last_total = total;
         }
     }
 
@@ -134,7 +136,7 @@ impl Usage {
             let now = Instant::now();
             if !is_open
                 && let Some(connections) = &connections
-                && sampler.shows_use(connections().await)
+                && sampler.record(connections().await)
             {
                 last_use = now;
             }
@@ -168,8 +170,8 @@ struct Sampler {
 }
 
 impl Sampler {
-    /// Whether a connection was open at any time since the previous sample.
-    fn shows_use(&mut self, sample: io::Result<BTreeSet<Connection>>) -> bool {
+    /// Keeps a sample, and returns whether a connection was open at any time since the previous one.
+    fn record(&mut self, sample: io::Result<BTreeSet<Connection>>) -> bool {
         match sample {
             Ok(sample) => {
                 let was_open = self.previous.iter().any(|connection| connection.is_open);
@@ -178,7 +180,8 @@ impl Sampler {
                 used
             }
             Err(error) => {
-                if !std::mem::replace(&mut self.has_warned, true) {
+                if !self.has_warned {
+                    self.has_warned = true;
                     tracing::warn!(%error, "cannot list the connections of a sandbox; it counts as in use");
                 }
                 true

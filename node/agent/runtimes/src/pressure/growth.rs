@@ -16,7 +16,7 @@ pub struct Generation {
 }
 
 impl Generation {
-    pub fn of(sandbox: &SandboxSpec) -> Self {
+    pub fn new(sandbox: &SandboxSpec) -> Self {
         Self { sandbox_id: sandbox.sandbox_id.clone(), number: sandbox.generation }
     }
 }

@@ -25,33 +25,38 @@ pub struct KernelKills {
     of_sandboxes: Option<HashMap<Generation, MemoryCounters>>,
 }
 
+/// The sandbox that has made the kernel kill a process.
+#[derive(Debug)]
+pub struct Culprit {
+    pub sandbox: Arc<SandboxSpec>,
+    /// Its peak use.
+    pub demand: Demand,
+}
 impl KernelKills {
-    /// Whether [`Self::culprit`] should be called: the kernel has killed a process of the host, or the reading is old.
-    pub fn is_due(&mut self) -> bool {
+    /// Reads the host's count of kills. Returns whether [`Self::find_culprit`] is due: the count has changed, or the
+    /// reading of the sandboxes is old.
+    pub fn poll(&mut self) -> bool {
         let kills = supply::oom_kills();
-        self.of_host.replace(kills) != Some(kills) || self.time.is_none_or(|time| time.elapsed() >= INTERVAL)
+        let previous = self.of_host.replace(kills);
+        previous != Some(kills) || self.time.is_none_or(|time| time.elapsed() >= INTERVAL)
     }
 
-    /// The one of these sandboxes that has just exhausted the memory, with its peak use. They have no memory limit.
-    pub async fn culprit(
-        &mut self,
-        gauge: &Gauge,
-        sandboxes: Vec<Arc<SandboxSpec>>,
-    ) -> Option<(Arc<SandboxSpec>, Demand)> {
+    /// Reads the counters of these sandboxes, which have no memory limit, and finds one that has just exhausted the memory.
+    pub async fn find_culprit(&mut self, gauge: &Gauge, sandboxes: Vec<Arc<SandboxSpec>>) -> Option<Culprit> {
         self.time = Some(Instant::now());
         let reader = gauge.clone();
         let read =
             move |sandbox: Arc<SandboxSpec>| counters(&reader.group(&sandbox)?).map(|now| (sandbox, now));
         let all: Vec<_> = blocking(move || sandboxes.into_iter().filter_map(read).collect()).await;
-        let known = self
-            .of_sandboxes
-            .replace(all.iter().map(|(sandbox, now)| (Generation::of(sandbox), *now)).collect())?;
-        let before = |sandbox: &SandboxSpec| known.get(&Generation::of(sandbox)).copied().unwrap_or_default();
+        let current = all.iter().map(|(sandbox, now)| (Generation::new(sandbox), *now)).collect();
+        let known = self.of_sandboxes.replace(current)?;
+        let before =
+            |sandbox: &SandboxSpec| known.get(&Generation::new(sandbox)).copied().unwrap_or_default();
         let supply = gauge.read().await?;
         all.into_iter()
             .filter(|(sandbox, now)| caused_kill(supply, before(sandbox), *now))
-            .map(|(sandbox, now)| (sandbox, Demand { used: now.peak, ..Demand::default() }))
-            .max_by_key(|(_, demand)| demand.used)
+            .map(|(sandbox, now)| Culprit { sandbox, demand: Demand { used: now.peak, ..Demand::default() } })
+            .max_by_key(|culprit| culprit.demand.used)
     }
 }
 

@@ -14,7 +14,7 @@ use sandkeeper_async::blocking;
 use sandkeeper_volumes::disk_space::Space;
 
 pub use self::growth::{Generation, Growth};
-pub use self::kernel_kills::KernelKills;
+pub use self::kernel_kills::{Culprit, KernelKills};
 pub use self::policy::{Demand, Resource, Shortage};
 use crate::runtime::{Footprint, Measurement};
 use crate::supply::{self, Supply};

@@ -8,7 +8,7 @@ use crate::supply::Supply;
 
 /// How long a shortage is watched for a sandbox that grows, before one that does not is evicted.
 const OBSERVATION: Duration = Duration::from_secs(10);
-/// The same once less than half of the threshold is left.
+/// Replaces [`OBSERVATION`] once less than half of the threshold is left.
 const URGENT_OBSERVATION: Duration = Duration::from_millis(500);
 
 /// What an agent can run out of.
@@ -120,8 +120,8 @@ impl Resource {
     pub fn victim(self, shortage: Shortage, demands: &[Demand]) -> Option<usize> {
         let Shortage { supply, overdraft, observed, has_idle_victim } = shortage;
         let threshold = self.threshold(supply);
-        let (running, together) = ranked(demands, false);
-        let are_the_cause = together >= supply.total / 2;
+        let running = ranked(demands, false);
+        let are_the_cause = total_excess(demands, &running) >= supply.total / 2;
         let is_large = |at: &usize| demands[*at].excess() > threshold / 2;
         let restores = |at: &usize, level: u64| supply.available + demands[*at].used >= level + overdraft;
         let growth = |at: &usize| demands[*at].growth;
@@ -140,8 +140,8 @@ impl Resource {
 
     /// The positions of the exited sandboxes whose files are worth deleting, the largest first.
     pub fn leftovers(self, supply: Supply, demands: &[Demand]) -> Vec<usize> {
-        let (exited, together) = ranked(demands, true);
-        if together > self.threshold(supply) / 4 { exited } else { Vec::new() }
+        let exited = ranked(demands, true);
+        if total_excess(demands, &exited) > self.threshold(supply) / 4 { exited } else { Vec::new() }
     }
 
     /// The status reason of a victim.
@@ -158,14 +158,17 @@ impl Resource {
     }
 }
 
-/// The positions of the exited or the running sandboxes that exceed their reservation, the furthest first, and their total excess.
-fn ranked(demands: &[Demand], has_exited: bool) -> (Vec<usize>, u64) {
+/// The positions of the exited or the running sandboxes that exceed their reservation, the furthest first.
+fn ranked(demands: &[Demand], has_exited: bool) -> Vec<usize> {
     let excess = |position: &usize| demands[*position].excess();
     let mut positions: Vec<_> =
         (0..demands.len()).filter(|at| demands[*at].has_exited == has_exited && excess(at) > 0).collect();
     positions.sort_by_key(|at| std::cmp::Reverse(excess(at)));
-    let together = positions.iter().map(excess).fold(0, u64::saturating_add);
-    (positions, together)
+    positions
+}
+
+fn total_excess(demands: &[Demand], positions: &[usize]) -> u64 {
+    positions.iter().map(|at| demands[*at].excess()).fold(0, u64::saturating_add)
 }
 
 /// Whether a sandbox has exhausted the memory between two readings: the kernel has killed one of its processes, and its

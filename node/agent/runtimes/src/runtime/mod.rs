@@ -23,10 +23,13 @@ mod traits;
 mod volumes;
 mod waiting;
 
+use std::fmt::Display;
 use std::path::{Path, PathBuf};
 
 use sandkeeper_agent_base::ended::Ended;
+use sandkeeper_agent_base::errors::SpecRefusal;
 use sandkeeper_agent_base::files::FileFault;
+use sandkeeper_agent_base::message_error;
 use sandkeeper_agent_base::spec::SandboxSpec;
 use sandkeeper_agent_base::table::{Order, Phase};
 use sandkeeper_agent_images::{ContainerdFault, ImageError};
@@ -42,10 +45,6 @@ pub use self::volumes::{SandboxVolumes, clean_up_volumes};
 
 const CANNOT_BUILD: &str = "only the oci runtime can build images";
 const CANNOT_COMMIT: &str = "only the oci runtime can copy a container without a disk";
-/// The feature of a runtime that implements [`Lifecycle::resize`].
-const RESIZE: &str = "resize";
-/// The feature of a runtime that implements [`Suspension::save`] for containers.
-const SAVE_MEMORY: &str = "save-memory";
 const CANNOT_RUN_CASES: &str = "only the oci runtime can run cases";
 
 /// A failure of this host, not of a sandbox.
@@ -98,7 +97,12 @@ impl RuntimeFault {
             "it was started by the {runtime} runtime; start this agent with --runtime {runtime}, and terminate the \
              sandbox before changing the runtime"
         );
-        Self::Processes { sandbox_id: sandbox_id.to_owned(), what }
+        Self::processes(sandbox_id, &what)
+    }
+
+    /// Something is wrong with the processes of this sandbox.
+    fn processes(sandbox_id: &str, what: &(impl Display + ?Sized)) -> Self {
+        Self::Processes { sandbox_id: sandbox_id.to_owned(), what: what.to_string() }
     }
 
     /// The message with its causes, for logs and reports.
@@ -130,6 +134,28 @@ pub enum CreateError {
     Fault(#[from] RuntimeFault),
 }
 
+impl CreateError {
+    /// For `map_err`: blames this host for `error`.
+    fn here(error: impl Display) -> Self {
+        Self::Here(error.to_string())
+    }
+}
+
+impl From<SpecRefusal> for CreateError {
+    fn from(refusal: SpecRefusal) -> Self {
+        Self::Start(refusal.reason)
+    }
+}
+
+message_error! {
+    /// Why a job or a build was not run to a result.
+    pub struct JobError;
+}
+
+message_error! {
+    /// Why a sandbox has no log.
+    pub struct LogError;
+}
 /// A sandbox's workload has exited, by itself or on request.
 #[derive(Clone, Debug)]
 pub struct Exited {
@@ -170,17 +196,17 @@ pub fn needs_supervisor() -> ExecError {
 }
 
 /// Rejects a working directory, command or environment that no runtime can use.
-fn validate_command(spec: &SandboxSpec) -> Result<(), String> {
+fn validate_command(spec: &SandboxSpec) -> Result<(), SpecRefusal> {
     if !spec.working_dir.is_empty() && !Path::new(&spec.working_dir).is_absolute() {
-        return Err(format!("working directory {:?} is not an absolute path", spec.working_dir));
+        return Err(format!("working directory {:?} is not an absolute path", spec.working_dir).into());
     }
     let words = spec.command.iter().chain(&spec.args);
     let variables = spec.variables().flat_map(|(name, value)| [name, value]);
     if words.chain(variables).any(|text| text.contains('\0')) {
-        return Err("the command or an environment variable contains a NUL byte".to_owned());
+        return Err("the command or an environment variable contains a NUL byte".into());
     }
     match spec.variables().map(|(name, _)| name).find(|name| name.is_empty() || name.contains('=')) {
-        Some(name) => Err(format!("{name:?} is not a valid environment variable name")),
+        Some(name) => Err(format!("{name:?} is not a valid environment variable name").into()),
         None => Ok(()),
     }
 }

@@ -1,4 +1,7 @@
 //! Simulated sandboxes, for capacity planning and load tests.
+//!
+//! A create only adds its sandbox's id to a set. `end` and `save` take it out, and report an exit as a real workload's
+//! would be. `remove` reports none, because the planner then expects the sandbox to be absent.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -9,8 +12,11 @@ use parking_lot::{Mutex, MutexGuard};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use sandkeeper_agent_base::ended::Ended;
+use sandkeeper_agent_base::errors::SpecRefusal;
 use sandkeeper_agent_base::spec::{SandboxSpec, SavedMemory};
 use sandkeeper_agent_base::table::Order;
+use sandkeeper_agent_settings::{SimulatedConfig, VolumesConfig};
+use sandkeeper_vocabulary::capabilities::{MACHINE_PREFIX, RESIZE, SAVE_MEMORY};
 use tokio::sync::mpsc;
 
 use super::exec::ExecError;
@@ -18,13 +24,14 @@ use super::shim_client::Guards;
 use super::supervisor::Channel;
 use super::waiting::Waiting;
 use super::{
-    CreateError, Exited, Lifecycle, Measurement, RESIZE, Recovered, Resources, RuntimeFault, SAVE_MEMORY,
+    CreateError, Exited, Lifecycle, LogError, Measurement, Recovered, Resources, RuntimeFault,
     SandboxVolumes, Suspension, Tasks,
 };
-use crate::config::{SimulatedConfig, VolumesConfig};
 
 /// The feature of the agents that can restore what a simulated one saves.
-const MACHINE: &str = "machine=simulated";
+fn machine_feature() -> String {
+    format!("{MACHINE_PREFIX}simulated")
+}
 
 /// A runtime that starts nothing. Its sandboxes exist only in this process's memory.
 #[derive(Debug)]
@@ -62,9 +69,10 @@ impl Simulated {
         self.running.lock()
     }
 
-    /// Ends a sandbox, unless it has ended.
-    async fn exit(&self, sandbox_id: &str, saved_memory: Option<SavedMemory>) {
-        if !self.running().remove(sandbox_id) {
+    /// Ends a sandbox and reports its exit, unless it has ended.
+    async fn report_exit(&self, sandbox_id: &str, saved_memory: Option<SavedMemory>) {
+        let was_running = self.running().remove(sandbox_id);
+        if !was_running {
             return;
         }
         self.volumes.release(sandbox_id);
@@ -77,7 +85,7 @@ impl Simulated {
 
 impl Resources for Simulated {
     fn features(&self) -> Vec<String> {
-        [RESIZE, SAVE_MEMORY, MACHINE].map(str::to_owned).into()
+        vec![RESIZE.to_owned(), SAVE_MEMORY.to_owned(), machine_feature()]
     }
 
     fn runs_workloads(&self) -> bool {
@@ -95,7 +103,7 @@ impl Resources for Simulated {
 
 #[async_trait]
 impl Lifecycle for Simulated {
-    fn admit(&self, _spec: &SandboxSpec) -> Result<(), String> {
+    fn admit(&self, _spec: &SandboxSpec) -> Result<(), SpecRefusal> {
         Ok(())
     }
 
@@ -143,7 +151,7 @@ impl Lifecycle for Simulated {
     }
 
     async fn end(&self, sandbox_id: &str, _grace: Duration) -> Result<(), RuntimeFault> {
-        self.exit(sandbox_id, None).await;
+        self.report_exit(sandbox_id, None).await;
         Ok(())
     }
 
@@ -168,7 +176,7 @@ impl Suspension for Simulated {
 
     async fn save(&self, sandbox_id: &str) -> Result<(), RuntimeFault> {
         tokio::time::sleep(self.start_time).await;
-        self.exit(sandbox_id, Some(SavedMemory { machine: MACHINE.to_owned(), key: [0; 32] })).await;
+        self.report_exit(sandbox_id, Some(SavedMemory { machine: machine_feature(), key: [0; 32] })).await;
         Ok(())
     }
 }
@@ -180,8 +188,8 @@ impl Tasks for Simulated {
         Err(ExecError::NotSupported(reason.to_owned()))
     }
 
-    fn log(&self, _sandbox_id: &str) -> Result<PathBuf, String> {
-        Err("the simulated runtime keeps no logs".to_owned())
+    fn log(&self, _sandbox_id: &str) -> Result<PathBuf, LogError> {
+        Err("the simulated runtime keeps no logs".into())
     }
 }
 

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use sandkeeper_agent_base::boottime::BootTime;
+use sandkeeper_agent_base::errors::SpecRefusal;
 use sandkeeper_agent_base::host_dirs::HostDir;
 use sandkeeper_agent_base::lease::{LeaseFlusher, LeaseTerms};
 use sandkeeper_agent_base::logs::Clock;
@@ -31,8 +32,8 @@ use super::stats::{Counters, Footprint, Subject};
 use super::supervisor::Channel;
 use super::volumes::SandboxVolumes;
 use super::{
-    CANNOT_BUILD, CANNOT_COMMIT, CANNOT_RUN_CASES, CreateError, KeptLayers, Recovered, RuntimeFault,
-    needs_supervisor, oci,
+    CANNOT_BUILD, CANNOT_COMMIT, CANNOT_RUN_CASES, CreateError, JobError, KeptLayers, LogError, Recovered,
+    RuntimeFault, needs_supervisor, oci,
 };
 use crate::duplex::Duplex;
 
@@ -97,8 +98,8 @@ pub trait Resources: Send + Sync + 'static {
 /// exit is sent, before `create` fails with nothing left, and before `remove` returns.
 #[async_trait]
 pub trait Lifecycle: Resources {
-    /// Rejects a spec that this runtime can never run. Looks only at the spec.
-    fn admit(&self, spec: &SandboxSpec) -> Result<(), String>;
+    /// Rejects a spec that this runtime can never run. It reads only the spec.
+    fn admit(&self, spec: &SandboxSpec) -> Result<(), SpecRefusal>;
 
     /// Finds the sandboxes that are running or have exited on this host. Called once, first.
     async fn recover(&self) -> Result<Vec<Recovered>, RuntimeFault>;
@@ -171,8 +172,7 @@ pub trait Suspension: Resources {
     /// Freezes or thaws all processes of a running sandbox. Idempotent. After a failed freeze, the sandbox must be
     /// thawed. Its expiry and lease hold while it is frozen, even if the agent dies.
     async fn set_frozen(&self, sandbox_id: &str, frozen: bool) -> Result<(), RuntimeFault> {
-        let what = "this runtime cannot freeze sandboxes".to_owned();
-        let unsupported = RuntimeFault::Processes { sandbox_id: sandbox_id.to_owned(), what };
+        let unsupported = RuntimeFault::processes(sandbox_id, "this runtime cannot freeze sandboxes");
         if frozen { Err(unsupported) } else { Ok(()) }
     }
 
@@ -187,8 +187,7 @@ pub trait Suspension: Resources {
     ///
     /// `set_frozen` and `remove` are not called meanwhile. `end` may be, and makes this return soon.
     async fn save(&self, sandbox_id: &str) -> Result<(), RuntimeFault> {
-        let what = "this runtime cannot save memory".to_owned();
-        Err(RuntimeFault::Processes { sandbox_id: sandbox_id.to_owned(), what })
+        Err(RuntimeFault::processes(sandbox_id, "this runtime cannot save memory"))
     }
 }
 
@@ -222,8 +221,8 @@ pub trait Tasks: Resources {
         self.dial(sandbox, port).await
     }
 
-    /// The path of a sandbox's log, or a message for users if this runtime keeps none.
-    fn log(&self, sandbox_id: &str) -> Result<PathBuf, String>;
+    /// The path of a sandbox's log.
+    fn log(&self, sandbox_id: &str) -> Result<PathBuf, LogError>;
 
     /// What timestamps a sandbox's log. `None`: its writer does.
     fn log_clock(&self, _sandbox_id: &str) -> Option<Arc<Clock>> {
@@ -231,14 +230,14 @@ pub trait Tasks: Resources {
     }
 
     /// Prepares a running sandbox for the compilers and cases of a job, which run as `user`.
-    async fn runners(&self, _sandbox_id: &str, _user: &str) -> Result<oci::RunnersSpec, String> {
-        Err(CANNOT_RUN_CASES.to_owned())
+    async fn runners(&self, _sandbox_id: &str, _user: &str) -> Result<oci::RunnersSpec, JobError> {
+        Err(CANNOT_RUN_CASES.into())
     }
 
     /// Replaces the shim of jobs in a runtime without guards. It holds `lock` until the result is stored. After an
     /// error, the command was not started.
-    async fn run_job(&self, _sandbox_id: &str, _task: &JobTask, _lock: File) -> Result<JobResult, String> {
-        Err("this agent's runtime cannot run jobs".to_owned())
+    async fn run_job(&self, _sandbox_id: &str, _task: &JobTask, _lock: File) -> Result<JobResult, JobError> {
+        Err("this agent's runtime cannot run jobs".into())
     }
 
     /// Runs or resumes a build in its running sandbox. Dropping the future interrupts it. `Err`: why it did not start.
@@ -247,8 +246,8 @@ pub trait Tasks: Resources {
         _sandbox: Arc<SandboxSpec>,
         _task: BuildTask,
         _log: Log,
-    ) -> Result<BuildResult, String> {
-        Err(CANNOT_BUILD.to_owned())
+    ) -> Result<BuildResult, JobError> {
+        Err(CANNOT_BUILD.into())
     }
 
     /// Uploads the image and the writable layer of a running container to a namespace, and returns the new image's

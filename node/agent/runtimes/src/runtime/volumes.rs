@@ -13,7 +13,9 @@ use std::sync::Arc;
 use futures::future::try_join_all;
 use parking_lot::Mutex;
 use sandkeeper_agent_base::causes::with_causes;
+use sandkeeper_agent_base::errors::SpecRefusal;
 use sandkeeper_agent_base::spec::{SandboxSpec, VolumeSpec};
+use sandkeeper_agent_settings::VolumesConfig;
 use sandkeeper_async::blocking;
 use sandkeeper_telemetry::trace::{Span, SpanKind};
 use sandkeeper_volumes::{Config, MountError, Volumes};
@@ -21,7 +23,6 @@ use sandkeeper_volumes::{Config, MountError, Volumes};
 pub(super) use self::vm::{RawDisk, VmVolumes};
 use super::CreateError;
 use super::waiting::Waiting;
-use crate::config::VolumesConfig;
 
 /// The manager's directory, in the data directory.
 pub(super) const DIRECTORY: &str = "volumes";
@@ -144,7 +145,7 @@ impl SandboxVolumes {
 
     /// For a simulator's runtime.
     #[doc(hidden)]
-    pub fn of(manager: Volumes) -> Self {
+    pub fn new(manager: Volumes) -> Self {
         Self { manager: Ok(manager), held: Arc::default() }
     }
 
@@ -172,12 +173,14 @@ impl SandboxVolumes {
         self.manager.as_ref().ok()
     }
 
-    fn required_manager(&self) -> Result<&Volumes, String> {
-        self.manager.as_ref().map_err(|reason| format!("this agent does not support volumes: {reason}"))
+    fn required_manager(&self) -> Result<&Volumes, SpecRefusal> {
+        self.manager
+            .as_ref()
+            .map_err(|reason| format!("this agent does not support volumes: {reason}").into())
     }
 
     /// Rejects a sandbox with volumes if this agent has no manager.
-    pub(super) fn admit(&self, spec: &SandboxSpec) -> Result<(), String> {
+    pub(super) fn admit(&self, spec: &SandboxSpec) -> Result<(), SpecRefusal> {
         if spec.volumes.is_empty() { Ok(()) } else { self.required_manager().map(drop) }
     }
 
@@ -224,7 +227,7 @@ impl SandboxVolumes {
         volume: &VolumeSpec,
         waiting: &Waiting,
     ) -> Result<MountedVolume, MountFailure> {
-        let manager = self.required_manager().map_err(MountFailure::Host)?;
+        let manager = self.required_manager().map_err(|refusal| MountFailure::Host(refusal.reason))?;
         let span = Span::current().child(SpanKind::Internal, "mount volume");
         span.set("sandkeeper.volume.id", &volume.volume_id);
         let mounting = manager.mount(&volume.volume_id, volume.attachment);
@@ -245,7 +248,10 @@ impl SandboxVolumes {
     #[doc(hidden)]
     pub fn release(&self, sandbox_id: &str) {
         let mut held = self.held.lock();
-        if let (Some(volumes), Some(manager)) = (held.remove(sandbox_id), self.manager()) {
+        let released = held.remove(sandbox_id);
+        if let Some(volumes) = released
+            && let Some(manager) = self.manager()
+        {
             for volume in volumes {
                 manager.release(&volume.volume_id, volume.attachment);
             }

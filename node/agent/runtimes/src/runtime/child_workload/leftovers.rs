@@ -13,8 +13,8 @@ use sandkeeper_async::{Backoff, blocking};
 use super::{RuntimeFault, Shims};
 
 /// The initial and maximum polling intervals for killed processes.
-const PAUSE: Duration = Duration::from_millis(5);
-const LONGEST_PAUSE: Duration = Duration::from_secs(1);
+const FIRST_POLL_DELAY: Duration = Duration::from_millis(5);
+const LONGEST_POLL_DELAY: Duration = Duration::from_secs(1);
 /// A process that survives SIGKILL for this long is blocked on a device.
 pub(super) const DEADLINE: Duration = Duration::from_secs(10);
 
@@ -33,11 +33,11 @@ pub(super) async fn kill_all(
     };
     let fault = |what: String| RuntimeFault::Processes { sandbox_id: sandbox_id.to_owned(), what };
     let begun = tokio::time::Instant::now();
-    let mut backoff = Backoff::new(PAUSE, LONGEST_PAUSE);
+    let mut backoff = Backoff::new(FIRST_POLL_DELAY, LONGEST_POLL_DELAY);
     loop {
-        let looked_at = Arc::clone(&spec);
+        let scanned = Arc::clone(&spec);
         let left =
-            blocking(move || kill_once(&looked_at, first)).await.map_err(|error| fault(error.to_string()))?;
+            blocking(move || kill_once(&scanned, first)).await.map_err(|error| fault(error.to_string()))?;
         if left == 0 {
             return Ok(());
         }
@@ -53,9 +53,11 @@ pub(super) async fn kill_all(
 ///
 /// `first` is the first process of a container, which may have neither a control group nor a mark.
 fn kill_once(spec: &ShimSpec, first: Option<ShimProcess>) -> io::Result<usize> {
-    let mut found = usize::from(
-        first.filter(ShimProcess::is_running).inspect(|first| first.signal(Signal::SIGKILL)).is_some(),
-    );
+    let mut found = 0;
+    if let Some(first) = first.filter(ShimProcess::is_running) {
+        first.signal(Signal::SIGKILL);
+        found += 1;
+    }
     for group in &spec.groups {
         found += group.kill()?;
     }

@@ -24,6 +24,7 @@ use sandkeeper_agent_base::causes::with_causes;
 use sandkeeper_agent_base::ended::Ended;
 use sandkeeper_agent_base::files::FileFault;
 use sandkeeper_agent_base::logs::Clock;
+use sandkeeper_agent_settings::{AgentConfig, RuntimeConfig, credential_paths};
 use sandkeeper_agent_shim::cgroup::Hierarchy;
 use sandkeeper_agent_shim::enter::Host;
 use sandkeeper_agent_shim::{self as shim, ShimSpec};
@@ -35,14 +36,13 @@ pub(super) use self::recover::{label, recover};
 pub(super) use self::remove::remove;
 pub(super) use self::virtual_machine::vm_record;
 use super::exec::ExecError;
-use super::shim_client::{self, Guarded, Guards, Start, Traces};
+use super::shim_client::{self, GuardError, Guarded, Guards, Start, Traces};
 use super::stats::{Footprint, Scans, Subject};
 use super::waiting::Waiting;
 use super::{CreateError, Exited, KeptLayers, Recovered, RuntimeFault, SandboxVolumes, saved_container};
-use crate::config::{AgentConfig, RuntimeConfig};
 
 /// How often the sizes of changing logs are checked. This is the precision of their timestamps.
-const LOOK_AT_LOGS: Duration = Duration::from_secs(1);
+const LOG_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// How long CRIU may take to restore a container, under that container's CPU limit.
 const RESTORE_TIMEOUT: Duration = Duration::from_mins(10);
 /// The timeout of the check for namespaces at the agent's start.
@@ -91,6 +91,7 @@ impl Shims {
         let runtime = agent.runtime.name();
         let (namespaces, volumes) = match probe(guards.program()).await {
             Ok(()) => (true, SandboxVolumes::open(&guards.data_dir, &agent.volumes).await),
+            // This agent runs only containers, which the warning does not concern.
             Err(reason) if runtime == "oci" => (false, SandboxVolumes::unavailable(reason)),
             Err(reason) => {
                 tracing::warn!(
@@ -112,7 +113,7 @@ impl Shims {
             volumes,
             waiting: Waiting::default(),
             scans: Scans::default(),
-            credentials: agent.tls.paths(),
+            credentials: credential_paths(&agent.tls),
             runtimes: [runtime, if matches!(agent.runtime, RuntimeConfig::Oci(_)) { "oci" } else { runtime }],
             containers: Mutex::default(),
             runs_virtual_machines: matches!(agent.runtime, RuntimeConfig::Qemu(_)),
@@ -122,7 +123,7 @@ impl Shims {
     /// Starts to timestamp the logs and to seal layers, until [`Self::release`].
     pub(super) fn begin(self) -> Arc<Self> {
         let shims = Arc::new(self);
-        shims.guards.spawn(note_times(Arc::clone(&shims)));
+        shims.guards.spawn(timestamp_logs(Arc::clone(&shims)));
         let sealing = Arc::clone(&shims);
         shims.guards.spawn(async move {
             sealing.guards.unless_released(Arc::clone(&sealing.layers).keep_sealing()).await;
@@ -201,7 +202,7 @@ impl Shims {
         } else {
             start.wait_for("started").await
         };
-        let Err(reason) = started else { return Ok(start) };
+        let Err(GuardError { reason }) = started else { return Ok(start) };
         // The shim records an exit only if the workload itself could not start. Anything else is the host's fault.
         let has_exit = blocking(move || dir.read_exit()).await.is_ok_and(|exit| exit.is_some());
         Err(if has_exit { CreateError::Start(reason) } else { CreateError::Here(reason) })
@@ -269,11 +270,11 @@ fn group_of(agent_id: &str, data_dir: &Path) -> Result<String, FileFault> {
 }
 
 /// Notes when logs grow, until the runtime is released.
-async fn note_times(shims: Arc<Shims>) {
-    let mut ticks = tokio::time::interval(LOOK_AT_LOGS);
+async fn timestamp_logs(shims: Arc<Shims>) {
+    let mut ticks = tokio::time::interval(LOG_CHECK_INTERVAL);
     while shims.guards.unless_released(ticks.tick()).await.is_some() {
         let clock = Arc::clone(&shims.clock);
-        blocking(move || clock.look_at_changed()).await;
+        blocking(move || clock.check_changed()).await;
     }
 }
 
@@ -316,8 +317,8 @@ impl Guarded for Shims {
             // It may have started and exited between two checks. Register its log, so that the next check trims it.
             let clock = Arc::clone(&self.clock);
             let log = self.guards.log(sandbox_id);
-            let looked = blocking(move || clock.look(&log)).await;
-            if let Err(error) = looked {
+            let checked = blocking(move || clock.check(&log)).await;
+            if let Err(error) = checked {
                 tracing::debug!(sandbox_id, %error, "cannot inspect the log of an exited sandbox");
             }
             return self.complete(sandbox_id, ended).await.map(Some);

@@ -1,6 +1,5 @@
 //! Finds the sandboxes that exist when the agent starts.
 
-use std::fs::File;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,7 +14,7 @@ use tokio::net::unix::pipe;
 use tokio::time::{Instant, timeout_at};
 
 use super::{Guarded, Recovered, RuntimeFault, Shims, remove, saved_container, vm_record};
-use crate::runtime::shim_client::{self, GuardHandle};
+use crate::runtime::shim_client::{self, GuardHandle, LiveGuard};
 
 /// How long recovery waits for all containers and virtual machines that are starting. Other leases run meanwhile.
 const STARTING_WAIT: Duration = Duration::from_secs(3);
@@ -84,8 +83,8 @@ async fn recover_one(
     deadline: Instant,
 ) -> Result<Option<Recovered>, RuntimeFault> {
     let dir = shims.guards.dir(id);
-    let looked_at = dir.clone();
-    let Some((spec, alive)) = blocking(move || look(&looked_at)).await? else {
+    let inspected = dir.clone();
+    let Some((spec, alive)) = blocking(move || inspect(&inspected)).await? else {
         let guard = dir.guard();
         if blocking(move || guard.exists()).await {
             return Err(RuntimeFault::other_runtime(id, "containerd"));
@@ -100,7 +99,7 @@ async fn recover_one(
     if let Some(container) = &spec.container {
         shims.note_container(id);
         let is_launching = match &alive {
-            Some((_, shim)) => is_still_launching(&dir, *shim, deadline).await,
+            Some(guard) => is_still_launching(&dir, guard.process, deadline).await,
             None => false,
         };
         // A restore that has consumed its memory image must complete.
@@ -132,15 +131,15 @@ async fn recover_one(
         heard: None,
         idle_timeout: None,
     };
-    let Some((file, process)) = alive else {
+    let Some(LiveGuard { alive: file, process }) = alive else {
         // A power cut may have lost the instructions, which no longer matter after an exit.
         let instructions = instructions.unwrap_or_else(|_| shims.guards.instructions(None, None));
         let order = order(instructions.expires_at, instructions.lease);
         let dead = recover_dead(shims, id, is_of_this_boot, instructions).await?;
-        if matches!(dead, Some(Dead::Surely(_))) {
+        if matches!(dead, Some(Dead::Ended(_))) {
             shims.volumes.release(id);
         }
-        return Ok(dead.map(|dead| dead.of(order)));
+        return Ok(dead.map(|dead| dead.into_recovered(order)));
     };
     let instructions = instructions?;
     let order = order(instructions.expires_at, instructions.lease);
@@ -153,15 +152,15 @@ async fn recover_one(
 
 /// How a sandbox ended without an agent.
 enum Dead {
-    Surely(Ended),
+    Ended(Ended),
     /// Its shim was killed, and the search for remaining processes is in progress.
     Ending,
 }
 
 impl Dead {
-    fn of(self, order: Order) -> Recovered {
+    fn into_recovered(self, order: Order) -> Recovered {
         match self {
-            Self::Surely(ended) => Recovered::exited(order, &ended),
+            Self::Ended(ended) => Recovered::exited(order, &ended),
             Self::Ending => {
                 let phase = Phase::Ending { failure: Some("vanished: the shim was killed".to_owned()) };
                 Recovered { order, phase, expired: false, lease_over: false }
@@ -179,11 +178,11 @@ async fn recover_dead(
 ) -> Result<Option<Dead>, RuntimeFault> {
     if !is_of_this_boot {
         // Nothing can be left.
-        return Ok(shims.how_it_ended(id).await?.map(Dead::Surely));
+        return Ok(shims.how_it_ended(id).await?.map(Dead::Ended));
     }
     let dir = shims.guards.dir(id);
     if let Some(ended) = shim_client::recorded_end(dir.clone()).await? {
-        return Ok(Some(Dead::Surely(shims.complete(id, ended).await?)));
+        return Ok(Some(Dead::Ended(shims.complete(id, ended).await?)));
     }
     let path = dir.path().join("shim.json");
     let process = blocking(move || dir.read_process()).await.map_err(FileFault::of("read", &path))?;
@@ -200,16 +199,14 @@ async fn recover_dead(
     };
     if is_saved {
         // The planner would take a sandbox that is ending for a failed one.
-        return Ok(shims.how_it_ended(id).await?.map(Dead::Surely));
+        return Ok(shims.how_it_ended(id).await?.map(Dead::Ended));
     }
     shim_client::watch_orphan(shims, id, instructions);
     Ok(Some(Dead::Ending))
 }
 
-type Alive = (File, ShimProcess);
-
 /// The spec, and the shim if it is running.
-fn look(dir: &SandboxDir) -> Result<Option<(ShimSpec, Option<Alive>)>, RuntimeFault> {
+fn inspect(dir: &SandboxDir) -> Result<Option<(ShimSpec, Option<LiveGuard>)>, RuntimeFault> {
     let path = dir.spec();
     let Some(mut spec) = dir.read_spec().map_err(FileFault::of("read", &path))? else { return Ok(None) };
     if spec.sandbox.cluster_id.is_empty() {

@@ -34,9 +34,8 @@ pub(in crate::runtime) async fn remove(
             // next generation for them.
             if timeout(SHIM_MARGIN + leftovers::DEADLINE, handle.ended()).await.is_err() {
                 let what =
-                    "some processes are still alive after SIGKILL; they are probably blocked on a device"
-                        .to_owned();
-                return Err(RuntimeFault::Processes { sandbox_id: sandbox_id.to_owned(), what });
+                    "some processes are still alive after SIGKILL; they are probably blocked on a device";
+                return Err(RuntimeFault::processes(sandbox_id, what));
             }
         }
     }

@@ -12,6 +12,8 @@ use oci_spec::image::{Arch, Os};
 use sandkeeper_agent_images::Image;
 use sandkeeper_async::blocking;
 
+use crate::runtime::images::StartError;
+
 /// The kernel's list of emulators.
 const BINFMT: &str = "/proc/sys/fs/binfmt_misc";
 /// The most directory entries that are examined, breadth first.
@@ -20,7 +22,7 @@ const MAX_ENTRIES: usize = 20_000;
 const COMPATIBLE: [(u16, u16); 2] = [(62, 3), (183, 40)];
 
 /// Fails if `image`, whose files are in `layers`, cannot run on this host.
-pub(in crate::runtime) async fn check(image: &Image, layers: Vec<PathBuf>) -> Result<(), String> {
+pub(in crate::runtime) async fn check(image: &Image, layers: Vec<PathBuf>) -> Result<(), StartError> {
     let os = image.config.os();
     let arch = image.config.architecture();
     let host = Arch::default();
@@ -36,7 +38,7 @@ pub(in crate::runtime) async fn check(image: &Image, layers: Vec<PathBuf>) -> Re
         "image {} is built for {os}/{arch}, but this host is linux/{host}; build it with `--platform linux/{host}`, \
          or select an agent of its platform",
         image.name
-    ))
+    ).into())
 }
 
 /// The ELF machine types that this host runs. Blocks.
@@ -111,7 +113,7 @@ mod tests {
         };
         program(0xfeed);
         std::os::unix::fs::symlink("/proc/self/exe", layer.path().join("link")).unwrap();
-        let error = check(&image("s390x"), layers()).await.unwrap_err();
+        let error = check(&image("s390x"), layers()).await.unwrap_err().to_string();
         assert!(error.contains("is built for linux/s390x, but this host is linux/"), "{error}");
         assert_eq!(check(&image(&Arch::default().to_string()), layers()).await, Ok(()));
         assert_eq!(check(&image("wasm"), layers()).await, Ok(()));

@@ -19,9 +19,9 @@ use tokio::sync::Semaphore;
 use tokio::time::{sleep, timeout};
 
 /// The interval between moves. It is less than a grace period, which is at least two kernel ticks (8 ms at 250 Hz).
-const PAUSE: Duration = Duration::from_millis(5);
+const MOVE_INTERVAL: Duration = Duration::from_millis(5);
 /// runc needs the lock about 40 ms into a start. A much longer start is waiting for its image or for other starts.
-const LONGEST: Duration = Duration::from_millis(100);
+const LONGEST_PRIMING: Duration = Duration::from_millis(100);
 /// The version 1 hierarchy for the moves. Only a counter depends on it.
 const CONTROLLER: &str = "pids";
 
@@ -44,12 +44,12 @@ impl CgroupLock {
             Hierarchy::V2(own) => Some(own),
             Hierarchy::Unavailable(_) => None,
         };
-        let is_it = |mount: &MountInfo| {
+        let has_own_group = |mount: &MountInfo| {
             mount.fs_type.starts_with("cgroup") && own.is_some_and(|own| own.starts_with(&mount.mount_point))
         };
         let mounts = Process::myself().and_then(|process| process.mountinfo());
         // A later mount hides an earlier one.
-        Self { mount: mounts.into_iter().flatten().rfind(is_it), turn: Semaphore::new(1) }
+        Self { mount: mounts.into_iter().flatten().rfind(has_own_group), turn: Semaphore::new(1) }
     }
 
     /// Keeps the lock primed while a container starts.
@@ -57,12 +57,13 @@ impl CgroupLock {
         let mut start = std::pin::pin!(start);
         tokio::select! {
             started = &mut start => started,
-            _ = timeout(LONGEST, self.keep_primed()) => start.await,
+            _ = timeout(LONGEST_PRIMING, self.keep_primed()) => start.await,
         }
     }
 
     async fn keep_primed(&self) {
-        let (Some(mount), Ok(_permit)) = (&self.mount, self.turn.acquire().await) else { return };
+        let Ok(_permit) = self.turn.acquire().await else { return };
+        let Some(mount) = &self.mount else { return };
         loop {
             let mount = mount.clone();
             if let Err(error) = blocking(move || move_in_place(&mount)).await {
@@ -74,7 +75,7 @@ impl CgroupLock {
                 }
                 return;
             }
-            sleep(PAUSE).await;
+            sleep(MOVE_INTERVAL).await;
         }
     }
 }
@@ -141,14 +142,14 @@ mod tests {
         std::fs::write(&processes, "").unwrap();
         let lock = CgroupLock { mount: Some(mount), turn: Semaphore::new(1) };
         lock.primed_for(async {
-            sleep(2 * LONGEST).await;
+            sleep(2 * LONGEST_PRIMING).await;
             assert_eq!(std::fs::read_to_string(&processes).unwrap(), std::process::id().to_string());
             std::fs::remove_file(&processes).unwrap();
-            sleep(LONGEST).await;
+            sleep(LONGEST_PRIMING).await;
         })
         .await;
         assert!(!lock.turn.is_closed(), "it had stopped before the file was gone");
-        lock.primed_for(sleep(LONGEST)).await;
+        lock.primed_for(sleep(LONGEST_PRIMING)).await;
         assert!(lock.turn.is_closed());
     }
 }

@@ -23,6 +23,8 @@ use sandkeeper_async::blocking;
 use sandkeeper_supervisor::disk_reserve::DiskReserve;
 use serde::{Deserialize, Serialize};
 
+use crate::runtime::images::StartError;
+
 const IMAGE: &str = "image.json";
 const UPPER: &str = "upper";
 const WORK: &str = "work";
@@ -47,11 +49,11 @@ pub(in crate::runtime) struct Disk {
 
 impl Disk {
     /// Opens the disk that is mounted at `dir`, and creates its directories if it is new. Blocks.
-    pub(in crate::runtime) fn open(dir: PathBuf) -> Result<Self, String> {
+    pub(in crate::runtime) fn open(dir: PathBuf) -> Result<Self, StartError> {
         let opened = [UPPER, WORK].iter().try_for_each(|name| create_dir(&dir, name));
         match opened.and_then(|()| read_image(&dir.join(IMAGE))) {
             Ok(image) => Ok(Self { dir, image }),
-            Err(error) => Err(format!("cannot use the disk: {error}")),
+            Err(error) => Err(format!("cannot use the disk: {error}").into()),
         }
     }
 
@@ -76,7 +78,7 @@ impl Disk {
     }
 
     /// Records the image durably, unless one is recorded. Blocks.
-    pub(in crate::runtime) fn record_image(self, image: String) -> Result<Self, String> {
+    pub(in crate::runtime) fn record_image(self, image: String) -> Result<Self, StartError> {
         if self.image.is_some() {
             return Ok(self);
         }
@@ -88,21 +90,27 @@ impl Disk {
         Ok(Self { image: Some(record.image), ..self })
     }
 
-    /// Makes room for the mount of the overlay.
-    pub(in crate::runtime) async fn release_reserve(&self) -> Result<DiskReserve, String> {
+    /// Frees disk space for the mount of the overlay.
+    pub(in crate::runtime) async fn release_reserve(&self) -> Result<DiskReserve, StartError> {
         let dir = self.dir.clone();
         let released = blocking(move || DiskReserve::release(&dir)).await;
-        released.map_err(|error| format!("cannot use the disk: {error}"))
+        released.map_err(|error| format!("cannot use the disk: {error}").into())
     }
 
     /// Replaces the writable layer of a snapshot's mounts with this disk.
-    pub(in crate::runtime) fn overlay(&self, mut rootfs: Vec<Mount>) -> Result<Vec<Mount>, String> {
+    pub(in crate::runtime) fn overlay(&self, mut rootfs: Vec<Mount>) -> Result<Vec<Mount>, StartError> {
         let mount = match &mut rootfs[..] {
             [mount] if mount.r#type == "overlay" => mount,
-            _ => return Err("a disk needs the overlayfs snapshotter and an image with layers".to_owned()),
+            _ => {
+                return Err(StartError::here(
+                    "a disk needs the overlayfs snapshotter and an image with layers",
+                ));
+            }
         };
         let Some(dir) = self.dir.to_str().filter(|dir| !dir.contains([',', '\\'])) else {
-            return Err("a disk needs an agent whose --data-dir contains no comma or backslash".to_owned());
+            return Err(StartError::here(
+                "a disk needs an agent whose --data-dir contains no comma or backslash",
+            ));
         };
         mount.options.retain(|option| !REPLACED_OPTIONS.iter().any(|name| option.starts_with(name)));
         mount.options.extend(["index=off", "metacopy=off"].map(str::to_owned));
@@ -175,7 +183,7 @@ mod tests {
         for (name, target) in [(UPPER, outside.path()), (WORK, outside.path()), (IMAGE, &file)] {
             let dir = tempfile::tempdir().unwrap();
             symlink(target, dir.path().join(name)).unwrap();
-            let error = Disk::open(dir.path().to_owned()).unwrap_err();
+            let error = Disk::open(dir.path().to_owned()).unwrap_err().to_string();
             assert!(error.contains(&format!("its entry {name} is not")), "{error}");
         }
         let dir = tempfile::tempdir().unwrap();
@@ -193,7 +201,7 @@ mod tests {
             disk.overlay(vec![mount.clone()]).unwrap()[0].options.join(","),
             "lowerdir=/a:/b,index=off,metacopy=off,upperdir=/disk/upper,workdir=/disk/work"
         );
-        let error = disk.overlay(vec![Mount { r#type: "bind".to_owned(), ..mount }]).unwrap_err();
+        let error = disk.overlay(vec![Mount { r#type: "bind".to_owned(), ..mount }]).unwrap_err().to_string();
         assert!(error.contains("overlayfs snapshotter"), "{error}");
     }
 }

@@ -21,10 +21,10 @@ pub(in crate::runtime) async fn fill(sandbox: &SandboxSpec, inputs: &Inputs, lay
     let Some(volume) = volume.filter(|_| sandbox.restore.is_none()) else { return };
     let directory = volume.source.clone();
     let layers = layers.to_vec();
-    let name = super::docker::user_name(sandbox, &inputs.image.config);
+    let name = inputs.as_docker.user_name(&inputs.image.config);
     let variables = image_variables(&inputs.image.config);
     let filled = blocking(move || {
-        let user = User::of_image(&name, &layers)?;
+        let user = User::of_image(&name, &layers).map_err(|error| error.reason)?;
         let of_image = variables.iter().rev().find_map(|variable| variable.strip_prefix("HOME="));
         let source = Source {
             layers: &layers,

@@ -10,20 +10,19 @@ use std::io::{self, ErrorKind};
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, lchown, symlink};
 use std::path::{Path, PathBuf};
 
-use sandkeeper_agent_base::causes::with_causes;
 use sandkeeper_agent_base::files::{self, FileFault};
 use sandkeeper_agent_base::spec::{NetworkMode, SandboxSpec, trust_files_in};
 use sandkeeper_agent_images::Image;
+use sandkeeper_agent_network::Attached;
 use sandkeeper_async::blocking;
 use sandkeeper_supervisor::trust::{self, BUNDLE, SUDO_RULE};
 use sandkeeper_supervisor::{Tmpfs, passwd, profile};
 
-use super::docker::{self, Settings, user_name};
+use super::inputs::Inputs;
 use super::layers::{locate, path_of, read_bytes, read_file};
 use super::mounts::scratch_size;
 use super::user::User;
-use crate::runtime::images::{environment, image_variables, image_volumes};
-use sandkeeper_agent_network::Attached;
+use crate::runtime::images::{StartError, environment, image_variables, image_volumes};
 
 const RESOLV_CONF: &str = "/etc/resolv.conf";
 /// The target of `/etc/mtab`.
@@ -43,20 +42,34 @@ pub(in crate::runtime) struct Layout {
     pub(in crate::runtime) odd_etc: bool,
 }
 
+/// What [`inspect`] has found in an image's files.
+pub(in crate::runtime) struct Inspection {
+    pub(in crate::runtime) user: User,
+    pub(in crate::runtime) layout: Layout,
+}
+
+/// A file of the agent that a container has as a read-only mount.
+#[derive(Clone, Debug)]
+pub(in crate::runtime) struct BoundFile {
+    pub(in crate::runtime) source: PathBuf,
+    /// Its path in the container.
+    pub(in crate::runtime) destination: &'static str,
+}
 /// Finds the image's user, and which of `volumes` get a tmpfs. `copies_up`: see [`coverable`].
 pub(in crate::runtime) async fn inspect(
     sandbox: &SandboxSpec,
-    image: &Image,
+    inputs: &Inputs,
     layers: Vec<PathBuf>,
     volumes: Vec<PathBuf>,
     copies_up: bool,
-) -> Result<(User, Layout), String> {
-    let name = user_name(sandbox, &image.config);
+) -> Result<Inspection, StartError> {
+    let name = inputs.as_docker.user_name(&inputs.image.config);
     let size = scratch_size(sandbox, volumes.len());
     blocking(move || {
         let layout =
             Layout { scratch: coverable(&layers, volumes, copies_up, size), odd_etc: has_odd_etc(&layers) };
-        User::of_image(&name, &layers).map(|user| (user, layout))
+        let user = User::of_image(&name, &layers).map_err(|error| StartError::Permanent(error.reason))?;
+        Ok(Inspection { user, layout })
     })
     .await
 }
@@ -101,23 +114,21 @@ fn fits(layers: &[PathBuf], path: &Path, limit: u64) -> io::Result<bool> {
     Ok(true)
 }
 
-/// The files in `dir` that must be bound into the container, with their paths there. `no_etc`: the agent cannot write
+/// The files in `dir` that must be bound into the container. `no_etc`: the agent cannot write
 /// to the container's `/etc`.
-pub(in crate::runtime) fn binds(
-    dir: &Path,
-    sandbox: &SandboxSpec,
-    no_etc: bool,
-) -> Vec<(PathBuf, &'static str)> {
+pub(in crate::runtime) fn binds(dir: &Path, sandbox: &SandboxSpec, no_etc: bool) -> Vec<BoundFile> {
     let mut binds = etc_binds(dir, sandbox, no_etc);
     if sandbox.authority.is_some() {
-        binds.extend(trust_files_in(dir).into_iter().zip(trust::FILES));
+        let files = trust_files_in(dir).into_iter().zip(trust::FILES);
+        binds.extend(files.map(|(source, destination)| BoundFile { source, destination }));
     }
     binds
 }
 
-fn etc_binds(dir: &Path, sandbox: &SandboxSpec, no_etc: bool) -> Vec<(PathBuf, &'static str)> {
+fn etc_binds(dir: &Path, sandbox: &SandboxSpec, no_etc: bool) -> Vec<BoundFile> {
     let is_hidden = sandbox.volumes.iter().any(|volume| Path::new(&volume.path) == Path::new("/etc"));
-    if is_hidden || no_etc { FILES.map(|path| (dir.join(name(path)), path)).to_vec() } else { Vec::new() }
+    let bind = |destination| BoundFile { source: dir.join(name(destination)), destination };
+    if is_hidden || no_etc { FILES.map(bind).to_vec() } else { Vec::new() }
 }
 
 /// Writes the bundle of authorities into `dir`, if the sandbox has one. `of_image`: the image's variables. `layers`: the
@@ -137,7 +148,7 @@ pub(in crate::runtime) async fn write_trust(
     sandbox: &SandboxSpec,
     image: &Image,
     layers: Option<&Layers>,
-) -> Result<(), String> {
+) -> Result<(), FileFault> {
     if sandbox.authority.is_none() {
         return Ok(());
     }
@@ -146,17 +157,18 @@ pub(in crate::runtime) async fn write_trust(
     let of_image = image_variables(&image.config);
     let all: Vec<_> =
         layers.iter().flat_map(|layers| [&layers.upper].into_iter().chain(&layers.lower)).cloned().collect();
-    blocking(move || write_bundle(&dir, &sandbox, &of_image, &all)).await.map_err(|fault| with_causes(&fault))
+    blocking(move || write_bundle(&dir, &sandbox, &of_image, &all)).await
 }
 
 /// Writes the files and directories. `dir` is the sandbox's directory. `layers` is `None` if the agent cannot see them.
 pub(in crate::runtime) async fn write(
     dir: &Path,
     sandbox: &SandboxSpec,
-    image: &Image,
+    inputs: &Inputs,
     network: &Attached,
     layers: Option<Layers>,
-) -> Result<(), String> {
+) -> Result<(), FileFault> {
+    let Inputs { image, as_docker, .. } = inputs;
     write_trust(dir, sandbox, image, layers.as_ref()).await?;
     let resolv_conf = match sandbox.network {
         NetworkMode::Host => Some(PathBuf::from(RESOLV_CONF)),
@@ -165,10 +177,10 @@ pub(in crate::runtime) async fn write(
     let usual = etc_binds(dir, sandbox, layers.is_none());
     let all = etc_binds(dir, sandbox, true);
     let volumes = image_volumes(sandbox, &image.config);
-    let hostname = docker::hostname(sandbox);
-    let hosts = docker::hosts(sandbox);
-    let user = user_name(sandbox, &image.config);
-    let as_docker = Settings::of(sandbox).is_some();
+    let hostname = as_docker.hostname(sandbox);
+    let hosts = as_docker.hosts(sandbox);
+    let user = as_docker.user_name(&image.config);
+    let as_docker = as_docker.is_on();
     let variables = environment(sandbox, &image.config, None);
     let value = |prefix: &str| variables.iter().find_map(|variable| variable.strip_prefix(prefix));
     // A caller that sets another `HOME` keeps the image's entry.
@@ -184,7 +196,7 @@ pub(in crate::runtime) async fn write(
         binds
             .iter()
             .zip(&contents)
-            .try_for_each(|((path, _), content)| files::write_for_all(path, content))?;
+            .try_for_each(|(bind, content)| files::write_for_all(&bind.source, content))?;
         let Some(layers) = layers else { return Ok(()) };
         layers.fill(&contents, &volumes)?;
         if as_docker {
@@ -207,7 +219,7 @@ pub(in crate::runtime) async fn write(
             tracing::warn!(sandbox_id = sandbox.sandbox_id, %fault, "a container's disk is too full for its files in /etc");
             Ok(())
         }
-        written => written.map_err(|fault| with_causes(&fault)),
+        written => written,
     }
 }
 

@@ -13,6 +13,7 @@ use sandkeeper_async::blocking;
 use sandkeeper_supervisor::home_owner::{self, Owner};
 
 use super::disk::{self, Disk};
+use super::docker::AsDocker;
 use super::user::User;
 use crate::runtime::images::{StartError, ensure, ensure_pinned, pin};
 use crate::runtime::volumes::{MountFailure, MountedVolume, SandboxVolumes};
@@ -31,6 +32,7 @@ pub(in crate::runtime) struct Inputs {
     pub(in crate::runtime) machine: Option<PathBuf>,
     /// The other volumes, in mount order.
     pub(in crate::runtime) binds: Vec<MountedVolume>,
+    pub(in crate::runtime) as_docker: AsDocker,
 }
 
 /// Where an agent gets the inputs.
@@ -58,6 +60,7 @@ pub(in crate::runtime) async fn obtain(
             Some(volume) => Some((volume, Box::pin(open_machine(sources, spec, volume)).await?)),
             None => None,
         };
+        // A writable layer belongs to the image of its first start, whatever the spec's tag names now.
         let (image, disk) = match (spec.volume(VolumeKind::Disk), &machine) {
             (Some(disk), _) => {
                 let dir = mount(sources, spec, disk).await?.source;
@@ -74,7 +77,7 @@ pub(in crate::runtime) async fn obtain(
     };
     let ((image, disk, machine), binds) = tokio::try_join!(root, binds)?;
     hold.keep();
-    Ok(Inputs { image, disk, machine, binds })
+    Ok(Inputs { image, disk, machine, binds, as_docker: AsDocker::new(spec) })
 }
 
 /// Mounts a machine volume. Unless the container is restored, this removes the memory of an earlier generation. The files
@@ -137,7 +140,7 @@ async fn image_of_disk(
     dir: PathBuf,
 ) -> Result<(Arc<Image>, Option<Disk>), StartError> {
     let disk = blocking(move || Disk::open(dir)).await?;
-    adopt(sources.ids.of(spec), volume, disk.upper()).await?;
+    adopt(sources.ids.for_sandbox(spec), volume, disk.upper()).await?;
     let waiting = sources.waiting;
     let images = sources.images;
     let image = match disk.image() {

@@ -18,19 +18,22 @@ pub(super) mod user;
 
 use std::collections::BTreeMap;
 
+use sandkeeper_agent_base::errors::SpecRefusal;
 use sandkeeper_agent_base::spec::SandboxSpec;
+use sandkeeper_agent_settings::{DEFAULT_CLASS, class_names};
 pub(super) use sandkeeper_supervisor::layers;
-
-use crate::config::{DEFAULT_CLASS, class_names};
 
 /// The sandbox label that selects its runtime class.
 pub(super) const RUNTIME_CLASS: &str = "runtime-class";
 
 /// The entry of the sandbox's runtime class.
-pub(super) fn class_of<'a, V>(spec: &SandboxSpec, classes: &'a BTreeMap<String, V>) -> Result<&'a V, String> {
+pub(super) fn class_of<'a, V>(
+    spec: &SandboxSpec,
+    classes: &'a BTreeMap<String, V>,
+) -> Result<&'a V, SpecRefusal> {
     let class = spec.labels.get(RUNTIME_CLASS).map_or(DEFAULT_CLASS, String::as_str);
     let unknown = || {
         format!("this agent has no runtime class {class:?} (available: {})", class_names(classes).join(", "))
     };
-    classes.get(class).ok_or_else(unknown)
+    Ok(classes.get(class).ok_or_else(unknown)?)
 }

@@ -9,6 +9,7 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf};
 
 use rustix::fs::{getxattr, readlinkat};
+use sandkeeper_agent_base::errors::SpecRefusal;
 use sandkeeper_agent_base::spec::is_reserved;
 use serde_json::Value;
 
@@ -33,11 +34,11 @@ pub(in crate::runtime) fn check(
     spec: &Value,
     root: &[PathBuf],
     layers_of: impl Fn(&Path) -> Vec<PathBuf>,
-) -> Result<(), String> {
+) -> Result<(), SpecRefusal> {
     let top = open_layers(root);
     for name in ["dev", "proc", "sys"] {
         if entry(&top, name.as_ref()).first().is_some_and(|found| link_target(found).is_some()) {
-            return Err(format!("/{name} is a link in the image; make it a directory"));
+            return Err(format!("/{name} is a link in the image; make it a directory").into());
         }
     }
     let mut mounted = Vec::new();
@@ -70,8 +71,10 @@ fn resolve(destination: &Path, root: &[PathBuf], mounted: &[Mounted]) -> Result<
     const RESERVED: &str = "a link leads from there to /, /dev, /proc or /sys";
     let names = |path: &Path| path.iter().rev().map(OsStr::to_owned).collect::<Vec<OsString>>();
     let root = open_layers(root);
+    // The names that remain to be followed, the next one last. The target of a link is pushed on top.
     let mut left = names(destination);
     let mut path = PathBuf::from("/");
+    // For each level of `path`, its directory in every layer that has it.
     let mut entered: Vec<Vec<File>> = Vec::new();
     let mut links = 0;
     while let Some(name) = left.pop() {
@@ -134,7 +137,7 @@ mod tests {
     use super::*;
 
     /// Each link is in `upper`, `lower` or `volume`. The volume is mounted at each destination in turn.
-    fn checked(links: &[(&str, &str)], destinations: &[&str]) -> Result<(), String> {
+    fn checked(links: &[(&str, &str)], destinations: &[&str]) -> Result<(), SpecRefusal> {
         let dir = tempfile::tempdir().unwrap();
         for (link, target) in links {
             let link = dir.path().join(link);
@@ -148,7 +151,7 @@ mod tests {
 
     #[test]
     fn links_may_not_involve_the_kernels_file_systems() {
-        assert!(checked(&[("lower/dev", "/tmp")], &[]).unwrap_err().contains("/dev is a link"));
+        assert!(checked(&[("lower/dev", "/tmp")], &[]).unwrap_err().reason.contains("/dev is a link"));
         for (links, destinations) in [
             (&[("lower/data", "/dev")][..], &["/data"][..]),
             (&[("upper/a/b", "../missing/../proc")], &["/a/b/sys"]),
@@ -171,7 +174,7 @@ mod tests {
         let checked = |paths: [&'static str; 2]| {
             check(&json!({ "mounts": paths.map(bind) }), &[root.path().into()], |_| Vec::new())
         };
-        assert!(checked(["/shared", "/linked"]).unwrap_err().contains("into a host directory"));
+        assert!(checked(["/shared", "/linked"]).unwrap_err().reason.contains("into a host directory"));
         checked(["/other", "/linked"]).unwrap();
     }
 

@@ -8,7 +8,7 @@ use sandkeeper_agent_base::spec::{NetworkMode, SandboxSpec};
 use sandkeeper_agent_base::userns::IdMap;
 use sandkeeper_supervisor::Tmpfs;
 
-use super::docker::Settings;
+use super::docker::AsDocker;
 use super::user::User;
 use crate::runtime::volumes::MountedVolume;
 
@@ -16,15 +16,22 @@ use crate::runtime::volumes::MountedVolume;
 const DEFAULT_TMPFS_BYTES: u64 = 1 << 30;
 
 /// The kernel's file systems: `/proc`, `/dev`, `/sys` and those inside them.
-pub(in crate::runtime) fn standard(sandbox: &SandboxSpec, ids: IdMap) -> Result<Vec<Mount>, OciSpecError> {
+pub(in crate::runtime) fn standard(
+    sandbox: &SandboxSpec,
+    as_docker: &AsDocker,
+    ids: IdMap,
+) -> Result<Vec<Mount>, OciSpecError> {
     let adapt = |default: Mount| match default.destination().to_str() {
         Some("/dev/shm") => {
             let options = ["nosuid", "noexec", "nodev", "mode=1777"];
-            tmpfs("shm", "/dev/shm", &options, shm_size(sandbox))
+            tmpfs("shm", "/dev/shm", &options, shm_size(sandbox, as_docker))
         }
-        Some("/dev") if limited(sandbox).is_some() => {
-            tmpfs("tmpfs", "/dev", &["nosuid", "strictatime", "mode=755"], limited(sandbox).map(Tmpfs::dev))
-        }
+        Some("/dev") if memory_limit(sandbox).is_some() => tmpfs(
+            "tmpfs",
+            "/dev",
+            &["nosuid", "strictatime", "mode=755"],
+            memory_limit(sandbox).map(Tmpfs::dev),
+        ),
         // Only the owner of a network namespace may mount sysfs.
         Some("/sys") if ids != IdMap::Identity && sandbox.network == NetworkMode::Host => {
             mount("bind", "/sys", "/sys", &["rbind", "rprivate", "ro", "nosuid", "noexec", "nodev"])
@@ -57,7 +64,7 @@ pub(in crate::runtime) fn scratch(
 
 /// The size of each of `count` scratch mounts. `None`: the sandbox has no memory limit.
 pub(in crate::runtime) fn scratch_size(sandbox: &SandboxSpec, count: usize) -> Option<Tmpfs> {
-    limited(sandbox).map(|bytes| Tmpfs::scratch(bytes, count))
+    memory_limit(sandbox).map(|bytes| Tmpfs::scratch(bytes, count))
 }
 
 /// The OCI runtime resolves the destination inside the root file system, so a symbolic link cannot lead out of it.
@@ -72,13 +79,13 @@ pub(in crate::runtime) fn file(source: &Path, destination: &str) -> Result<Mount
 }
 
 /// A requested size cannot exceed the usual share of the memory limit.
-fn shm_size(sandbox: &SandboxSpec) -> Option<Tmpfs> {
-    let requested = Settings::of(sandbox).map(|settings| settings.shm_bytes().saturating_mul(2));
-    limited(sandbox).into_iter().chain(requested).min().map(Tmpfs::shm)
+fn shm_size(sandbox: &SandboxSpec, as_docker: &AsDocker) -> Option<Tmpfs> {
+    let requested = as_docker.shm_bytes().map(|bytes| bytes.saturating_mul(2));
+    memory_limit(sandbox).into_iter().chain(requested).min().map(Tmpfs::shm)
 }
 
 /// The memory limit, if there is one.
-fn limited(sandbox: &SandboxSpec) -> Option<u64> {
+fn memory_limit(sandbox: &SandboxSpec) -> Option<u64> {
     Some(sandbox.memory_bytes).filter(|bytes| *bytes > 0)
 }
 

@@ -13,12 +13,15 @@ use oci_spec::runtime::{
     PosixRlimitBuilder, PosixRlimitType, Process, ProcessBuilder, RootBuilder, Spec, SpecBuilder,
     get_default_maskedpaths, get_default_namespaces, get_default_readonly_paths,
 };
+use sandkeeper_agent_base::errors::SpecRefusal;
 use sandkeeper_agent_base::spec::{NetworkMode, SandboxSpec};
 use sandkeeper_agent_base::userns::{FIRST_HOST_ID, IdMap, MAPPED_IDS};
-use sandkeeper_agent_shim::cgroup::cpu_quota;
+use sandkeeper_agent_shim::cgroup::CpuQuota;
 
+use super::docker::AsDocker;
+use super::init_layer::BoundFile;
+use super::mounts;
 use super::user::User;
-use super::{docker, mounts};
 use crate::runtime::images::{command_line, working_dir};
 use crate::runtime::volumes::MountedVolume;
 
@@ -69,6 +72,7 @@ impl Host {
 pub(in crate::runtime) struct Parts<'a> {
     pub(in crate::runtime) sandbox: &'a SandboxSpec,
     pub(in crate::runtime) image: &'a ImageConfiguration,
+    pub(in crate::runtime) as_docker: &'a AsDocker,
     pub(in crate::runtime) user: &'a User,
     /// A path below the root of each control group hierarchy.
     pub(in crate::runtime) cgroup: &'a Path,
@@ -76,8 +80,7 @@ pub(in crate::runtime) struct Parts<'a> {
     pub(in crate::runtime) network: Option<PathBuf>,
     /// The volumes to bind, in mount order.
     pub(in crate::runtime) volumes: &'a [MountedVolume],
-    /// The agent's files to bind, and their paths in the container.
-    pub(in crate::runtime) files: Vec<(PathBuf, &'static str)>,
+    pub(in crate::runtime) files: Vec<BoundFile>,
     /// Forged packets from its network are dropped.
     pub(in crate::runtime) is_filtered: bool,
     /// The `VOLUME` paths that get a tmpfs.
@@ -97,15 +100,16 @@ pub(in crate::runtime) struct Parts<'a> {
     pub(in crate::runtime) seccomp: Option<&'a LinuxSeccomp>,
 }
 
-pub(in crate::runtime) fn oci_spec(parts: &Parts<'_>) -> Result<Spec, String> {
-    docker::Settings::parse(parts.sandbox)?;
+pub(in crate::runtime) fn oci_spec(parts: &Parts<'_>) -> Result<Spec, SpecRefusal> {
+    parts.as_docker.check()?;
     let command = command_line(parts.sandbox, parts.image)?;
-    build(parts, command).map_err(|error| format!("cannot build the container spec: {error}"))
+    build(parts, command).map_err(|error| format!("cannot build the container spec: {error}").into())
 }
 
 fn build(parts: &Parts<'_>, command: Vec<String>) -> Result<Spec, OciSpecError> {
     let sandbox = parts.sandbox;
     let mut namespaces = get_default_namespaces();
+    // Only a sandbox on the host's network has no network namespace. Others join a prepared one, or get a new one.
     namespaces.retain(|namespace| namespace.typ() != LinuxNamespaceType::Network);
     if let Some(path) = &parts.network {
         let network = LinuxNamespaceBuilder::default().typ(LinuxNamespaceType::Network).path(path.clone());
@@ -131,7 +135,7 @@ fn build(parts: &Parts<'_>, command: Vec<String>) -> Result<Spec, OciSpecError> 
     SpecBuilder::default()
         .version("1.0.2")
         .root(RootBuilder::default().path("rootfs").readonly(sandbox.read_only_root).build()?)
-        .hostname(docker::hostname(sandbox))
+        .hostname(parts.as_docker.hostname(sandbox))
         .process(process(parts, command)?)
         .mounts(all_mounts(parts)?)
         .linux(linux.namespaces(namespaces).build()?)
@@ -148,7 +152,7 @@ fn masked_paths(parts: &Parts<'_>) -> Vec<String> {
 
 fn all_mounts(parts: &Parts<'_>) -> Result<Vec<Mount>, OciSpecError> {
     let sandbox = parts.sandbox;
-    let mut all = mounts::standard(sandbox, parts.ids)?;
+    let mut all = mounts::standard(sandbox, parts.as_docker, parts.ids)?;
     let size = mounts::scratch_size(sandbox, parts.scratch.len());
     for path in parts.scratch {
         all.push(mounts::scratch(path, size, parts.user, parts.copies_up)?);
@@ -157,7 +161,7 @@ fn all_mounts(parts: &Parts<'_>) -> Result<Vec<Mount>, OciSpecError> {
         all.push(mounts::volume(volume)?);
     }
     // These come last, so that a volume at /etc does not hide them.
-    for (source, destination) in &parts.files {
+    for BoundFile { source, destination } in &parts.files {
         all.push(mounts::file(source, destination)?);
     }
     Ok(all)
@@ -177,7 +181,7 @@ fn process(parts: &Parts<'_>, command: Vec<String>) -> Result<Process, OciSpecEr
         .terminal(false)
         .user(user.oci()?)
         .args(command)
-        .env(docker::environment(sandbox, parts.image, &user.home))
+        .env(parts.as_docker.environment(sandbox, parts.image, &user.home))
         .cwd(working_dir(sandbox, parts.image))
         .capabilities(capabilities)
         .rlimits([
@@ -222,8 +226,8 @@ fn resources(parts: &Parts<'_>) -> Result<LinuxResources, OciSpecError> {
         .devices([no_device])
         .pids(LinuxPidsBuilder::default().limit(limit(parts.processes)).build()?);
     if sandbox.cpu_millis > 0 {
-        let (quota, period) = cpu_quota(sandbox.cpu_millis);
-        let cpu = LinuxCpuBuilder::default().quota(limit(quota)).period(period).build()?;
+        let CpuQuota { quota_micros, period_micros } = CpuQuota::new(sandbox.cpu_millis);
+        let cpu = LinuxCpuBuilder::default().quota(limit(quota_micros)).period(period_micros).build()?;
         resources = resources.cpu(cpu);
     }
     if sandbox.memory_bytes > 0 {
@@ -254,10 +258,11 @@ mod tests {
         serde_json::from_value(whole).unwrap()
     }
 
-    fn spec(sandbox: &SandboxSpec, image: &ImageConfiguration, user: &User) -> Result<Value, String> {
+    fn spec(sandbox: &SandboxSpec, image: &ImageConfiguration, user: &User) -> Result<Value, SpecRefusal> {
         let parts = Parts {
             sandbox,
             image,
+            as_docker: &AsDocker::new(sandbox),
             user,
             cgroup: Path::new("/sandkeeper/a/s"),
             network: None,
@@ -290,7 +295,7 @@ mod tests {
         assert_eq!(words(&[], &["--one"]), "serve --one");
         assert_eq!(words(&["sh"], &[]), "sh");
         assert_eq!(words(&["sh"], &["-c"]), "sh -c");
-        let error = command_line(&SandboxSpec::default(), &self::image(json!({}))).unwrap_err();
+        let error = command_line(&SandboxSpec::default(), &self::image(json!({}))).unwrap_err().reason;
         assert!(error.contains("no entrypoint or command"), "{error}");
     }
 

@@ -8,13 +8,13 @@ use std::time::Duration;
 use sandkeeper_agent_base::ended::Ended;
 use sandkeeper_agent_base::spec::{NetworkMode, SandboxSpec};
 use sandkeeper_agent_base::table::Order;
+use sandkeeper_agent_settings::{AgentConfig, ContainerdConfig};
 use sandkeeper_agent_shim::SandboxDir;
 use sandkeeper_agent_shim::cgroup::Hierarchy;
 use test_containerd::{Archive, BUSYBOX};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
-use crate::config::{AgentConfig, ContainerdConfig};
 use crate::runtime::shim_client::Guards;
 use crate::runtime::{Exited, Lifecycle as _, Runtime, Tasks as _};
 

@@ -4,9 +4,14 @@ use std::path::PathBuf;
 
 use oci_spec::OciSpecError;
 use oci_spec::runtime::UserBuilder;
+use sandkeeper_agent_base::message_error;
 
 use super::layers::read_file;
 
+message_error! {
+    /// The image's files lack the name of a user or a group.
+    pub(in crate::runtime) struct UserError;
+}
 /// A user of a container.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(in crate::runtime) struct User {
@@ -31,42 +36,39 @@ impl User {
     }
 
     /// Like [`Self::find`], with the files of the image that has these layers. Blocks.
-    pub(in crate::runtime) fn of_image(named: &str, layers: &[PathBuf]) -> Result<Self, String> {
+    pub(in crate::runtime) fn of_image(named: &str, layers: &[PathBuf]) -> Result<Self, UserError> {
         Self::find(named, &read_file(layers, "etc/passwd"), &read_file(layers, "etc/group"))
     }
 
     /// Resolves `USER` or `USER:GROUP`, each a name or a number. `passwd` and `group` are the contents of the image's
     /// files.
-    ///
-    /// # Errors
-    /// A message for users if a name is not found.
-    pub(in crate::runtime) fn find(named: &str, passwd: &str, group: &str) -> Result<Self, String> {
+    pub(in crate::runtime) fn find(named: &str, passwd: &str, group: &str) -> Result<Self, UserError> {
         let (user, group_named) = named.split_once(':').unwrap_or((named, ""));
         let user = if user.is_empty() { "0" } else { user };
         let entry = passwd.lines().map(fields).find(|line| line[0] == user || line[2] == user);
         let number = |text: &str| text.parse::<u32>().ok();
         // An image without these files still has root.
         let unlisted = |name: &str| if name == "root" { Some(0) } else { number(name) };
-        let nobody = |what: &str, name: &str, file: &str| {
+        let not_found = |what: &str, name: &str, file: &str| {
             format!("{what} {name:?} was not found in the image's {file}")
         };
         let (uid, name) = match &entry {
             Some(line) => (number(line[2]), line[0]),
             None => (unlisted(user), ""),
         };
-        let uid = uid.ok_or_else(|| nobody("user", user, "/etc/passwd"))?;
+        let uid = uid.ok_or_else(|| not_found("user", user, "/etc/passwd"))?;
         let default_home = if uid == 0 { Self::root().home } else { "/".to_owned() };
         let home = entry.as_ref().map_or(default_home, |line| line[5].to_owned());
         if group_named.is_empty() {
             let gid = entry.as_ref().and_then(|line| number(line[3])).unwrap_or(0);
-            let has_him =
+            let has_member =
                 |line: &[&str; 7]| !name.is_empty() && line[3].split(',').any(|member| member == name);
-            let groups = group.lines().map(fields).filter(has_him).filter_map(|line| number(line[2]));
+            let groups = group.lines().map(fields).filter(has_member).filter_map(|line| number(line[2]));
             return Ok(Self { uid, gid, groups: groups.collect(), home });
         }
         let entry = group.lines().map(fields).find(|line| line[0] == group_named);
         let gid = entry.map_or(unlisted(group_named), |line| number(line[2]));
-        let gid = gid.ok_or_else(|| nobody("group", group_named, "/etc/group"))?;
+        let gid = gid.ok_or_else(|| not_found("group", group_named, "/etc/group"))?;
         Ok(Self { uid, gid, groups: Vec::new(), home })
     }
 }
@@ -93,8 +95,8 @@ mod tests {
         assert_eq!(find("app:staff"), Ok((1000, 50, vec![])));
         assert_eq!(find("7:8"), Ok((7, 8, vec![])), "numbers need no files");
         assert_eq!(find("7"), Ok((7, 0, vec![])));
-        assert!(find("nobody").unwrap_err().contains("user \"nobody\""));
-        assert!(find("app:nobody").unwrap_err().contains("group \"nobody\""));
+        assert!(find("nobody").unwrap_err().reason.contains("user \"nobody\""));
+        assert!(find("app:nobody").unwrap_err().reason.contains("group \"nobody\""));
         assert_eq!(User::find("app", PASSWD, GROUP).unwrap().home, "/srv");
         assert_eq!(User::find("0", PASSWD, GROUP).unwrap(), User::root());
         assert_eq!(User::find("", "", "").unwrap(), User::root());

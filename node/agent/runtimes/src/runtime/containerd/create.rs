@@ -20,6 +20,8 @@ use sandkeeper_agent_base::spec::SandboxSpec;
 use sandkeeper_agent_base::table::Order;
 use sandkeeper_agent_base::userns::IdMap;
 use sandkeeper_agent_images::{Image, prepare_snapshot, writable_layer};
+use sandkeeper_agent_network::Attached;
+use sandkeeper_agent_settings::is_shim;
 use sandkeeper_agent_shim::{self as shim, GuardSpec, Instructions, TaskRecord};
 use sandkeeper_async::blocking;
 use sandkeeper_supervisor::disk_reserve::DiskReserve;
@@ -30,12 +32,10 @@ use super::{
     CreateError, RUNC, RuntimeFault, Shared, call, mount_visibility, record, remove, stop_signal,
     wait_for_containerd,
 };
-use crate::config::is_shim;
 use crate::runtime::container::architecture;
 use crate::runtime::container::disk::Disk;
-use crate::runtime::container::docker::user_name;
 use crate::runtime::container::home;
-use crate::runtime::container::init_layer::{self, Layers, Layout};
+use crate::runtime::container::init_layer::{self, Inspection, Layers, Layout};
 use crate::runtime::container::inputs::{self, Inputs, Sources, hand_over};
 use crate::runtime::container::mount_points;
 use crate::runtime::container::spec::{Parts, oci_spec};
@@ -43,8 +43,7 @@ use crate::runtime::container::supervisor::start::StartReport;
 use crate::runtime::container::user::User;
 use crate::runtime::images::{CREATE, StartError, image_volumes};
 use crate::runtime::oom_score;
-use crate::runtime::shim_client::{self, Start};
-use sandkeeper_agent_network::Attached;
+use crate::runtime::shim_client::{self, GuardError, Start};
 
 /// The type URL of an OCI runtime spec.
 const SPEC_TYPE: &str = "types.containerd.io/opencontainers/runtime-spec/1/Spec";
@@ -54,19 +53,19 @@ const START: &str = "start the container";
 const KEEP: &str = "containerd.io/gc.root";
 
 /// The most attempts at an interrupted start. The start itself may be what crashes containerd.
-const STARTS: u32 = 3;
+const MAX_ATTEMPTS: u32 = 3;
 
 pub(super) async fn create(shared: &Arc<Shared>, order: Order) -> Result<(), CreateError> {
     let id = &order.spec.sandbox_id;
     let instructions = shared.guards.first_instructions(&order).await?;
-    let mut begun = 0;
+    let mut attempts = 0;
     loop {
-        begun += 1;
+        attempts += 1;
         let starting = Box::pin(start(shared, &order, instructions.clone()));
         let Err(start_error) = shared.cgroup_lock.primed_for(starting).await else { return Ok(()) };
         // A failed start leaves nothing behind.
         shared.guards.dismiss(id).await?;
-        let wanted = match &start_error {
+        let may_retry = match &start_error {
             StartError::Permanent(_)
             | StartError::Here(_)
             | StartError::MemoryLost(_)
@@ -82,7 +81,7 @@ pub(super) async fn create(shared: &Arc<Shared>, order: Order) -> Result<(), Cre
             }
         };
         clear(shared, id).await?;
-        if !wanted || begun == STARTS {
+        if !may_retry || attempts == MAX_ATTEMPTS {
             return Err(start_error.into());
         }
         shared.guards.check_again(&instructions)?;
@@ -91,7 +90,7 @@ pub(super) async fn create(shared: &Arc<Shared>, order: Order) -> Result<(), Cre
 
 /// Removes the remains of a failed start. If containerd is down, this waits for it.
 async fn clear(shared: &Arc<Shared>, id: &str) -> Result<(), RuntimeFault> {
-    for _ in 1..STARTS {
+    for _ in 1..MAX_ATTEMPTS {
         match remove::clear(shared, id).await {
             Err(RuntimeFault::Containerd(fault)) if fault.unanswered => {
                 wait_for_containerd(&shared.client, &shared.config.address).await?;
@@ -105,39 +104,40 @@ async fn clear(shared: &Arc<Shared>, id: &str) -> Result<(), RuntimeFault> {
 async fn start(shared: &Arc<Shared>, order: &Order, instructions: Instructions) -> Result<(), StartError> {
     let id = order.spec.sandbox_id.clone();
     // Both finish before any cleanup.
-    let (made, attached) =
-        tokio::join!(make(shared, order, &instructions), shared.guards.attach(&order.spec));
-    let PreparedContainer { output, mut guard, rootfs, supervision, reserve } = made?;
-    let attached = attached.map_err(StartError::Here)?;
+    let (prepared, attached) =
+        tokio::join!(prepare_container(shared, order, &instructions), shared.guards.attach(&order.spec));
+    let PreparedContainer { output, mut guard, rootfs, supervision, reserve } = prepared?;
+    let attached = attached.map_err(StartError::here)?;
     let report = match supervision {
         Supervision::Init => Some(StartReport::open(shared.guards.dir(&id)).await?),
         Supervision::Side | Supervision::None => None,
     };
     let connecting = shared.guards.networks.connect(&order.spec);
-    let making = make_task(shared, order, rootfs, &attached, report.as_ref());
+    let creating = create_task(shared, order, rootfs, &attached, report.as_ref());
     // runc-compatible runtimes do not inspect the network. Other shims, such as Kata Containers', may.
     let pid = if container_runtime(shared.class(&order.spec)?).name == RUNC {
-        let (connected, made) = if shared.ids == IdMap::Shifted {
-            let pid = making.await?;
-            shared.guards.networks.adopt(&order.spec, pid).await.map_err(StartError::Here)?;
+        let (connected, created_task) = if shared.ids == IdMap::Shifted {
+            // The container's user namespace must own the network, so the OCI runtime creates that.
+            let pid = creating.await?;
+            shared.guards.networks.adopt(&order.spec, pid).await.map_err(StartError::here)?;
             (connecting.await, Ok(pid))
         } else {
-            tokio::join!(connecting, making)
+            tokio::join!(connecting, creating)
         };
-        connected.map_err(StartError::Here)?;
-        let pid = made?;
+        connected.map_err(StartError::here)?;
+        let pid = created_task?;
         if supervision != Supervision::None {
             shared.supervisors.remember(&id, pid).await;
         }
         pid
     } else {
-        connecting.await.map_err(StartError::Here)?;
-        making.await?
+        connecting.await.map_err(StartError::here)?;
+        creating.await?
     };
     if let Some(reserve) = reserve {
         blocking(move || reserve.restore()).await;
     }
-    attach_guard(shared, &id, pid, &mut guard).await.map_err(StartError::Here)?;
+    attach_guard(shared, &id, pid, &mut guard).await?;
     // The pull may have outlasted the lease.
     shared.guards.check_again(&instructions).map_err(|over| StartError::Here(with_causes(&over)))?;
     // From now on containerd's shim and the guard hold the two ends.
@@ -151,7 +151,7 @@ async fn start(shared: &Arc<Shared>, order: &Order, instructions: Instructions) 
         report.wait(&order.spec.image).await?;
     }
     shared.labelled().insert(id.clone(), order.expires_at);
-    guard.watch(shared, &id, instructions).map_err(StartError::Here)
+    guard.watch(shared, &id, instructions).map_err(StartError::from)
 }
 
 /// A container without a process.
@@ -167,7 +167,7 @@ struct PreparedContainer {
 }
 
 /// Performs the steps that do not need the network yet.
-async fn make(
+async fn prepare_container(
     shared: &Arc<Shared>,
     order: &Order,
     instructions: &Instructions,
@@ -186,17 +186,17 @@ async fn make(
         prepare_dir(shared, &order.spec, &inputs.image, instructions).await.map_err(StartError::Here)?;
     let network = shared.guards.networks.planned(&order.spec);
     let (rootfs, guard) = tokio::join!(
-        make_container(shared, order, &inputs, &network),
+        create_container(shared, order, &inputs, &network),
         start_guard(shared, &order.spec.sandbox_id)
     );
     let mut guard = guard.map_err(StartError::Here)?;
     // The guard has now recorded its process, so it can be dismissed after any failure.
-    guard.wait_for("ready").await.map_err(StartError::Here)?;
+    guard.wait_for("ready").await?;
     let (rootfs, Recorded { supervision, spec }) = rootfs?;
     let image_layers = lower_layers(&rootfs);
     architecture::check(&inputs.image, image_layers.clone()).await?;
     let rootfs = match &inputs.disk {
-        Some(disk) => disk.overlay(rootfs).map_err(StartError::Here)?,
+        Some(disk) => disk.overlay(rootfs)?,
         None => rootfs,
     };
     home::fill(&order.spec, &inputs, &image_layers, shared.ids).await;
@@ -206,9 +206,7 @@ async fn make(
     let root: Vec<_> =
         layers.iter().flat_map(|layers| [&layers.upper].into_iter().chain(&layers.lower)).cloned().collect();
     let dir = shared.guards.dir(&order.spec.sandbox_id);
-    init_layer::write(dir.path(), &order.spec, &inputs.image, &network, layers)
-        .await
-        .map_err(StartError::Here)?;
+    init_layer::write(dir.path(), &order.spec, &inputs, &network, layers).await?;
     blocking(move || mount_points::check(&spec, &root, |source| vec![source.to_owned()])).await?;
     let reserve = match &inputs.disk {
         Some(disk) => Some(disk.release_reserve().await?),
@@ -225,7 +223,7 @@ fn lower_layers(rootfs: &[Mount]) -> Vec<PathBuf> {
 }
 
 /// Creates the container's first process without starting it. Returns its id.
-async fn make_task(
+async fn create_task(
     shared: &Shared,
     order: &Order,
     rootfs: Vec<Mount>,
@@ -246,6 +244,7 @@ async fn make_task(
         Ok(task) => Ok(task.pid),
         Err(fault) => {
             let responded = !fault.unanswered;
+            // If containerd cannot see the network, runc fails as it sometimes does under load, but no retry helps.
             Err(match (StartError::of_task(&fault, &order.spec.image), &attached.namespace) {
                 (StartError::Transient(reason), Some(network)) if responded => {
                     let hidden_network =
@@ -264,7 +263,7 @@ pub(super) async fn attach_guard(
     id: &str,
     pid: u32,
     guard: &mut Start,
-) -> Result<(), String> {
+) -> Result<(), GuardError> {
     let dir = shared.guards.dir(id);
     let record = TaskRecord { version: 1, pid: i32::try_from(pid).unwrap_or(0) };
     let written = blocking(move || dir.write_task(record)).await;
@@ -284,7 +283,7 @@ async fn prepare_dir(
     first: &Instructions,
 ) -> Result<File, String> {
     let guard = GuardSpec {
-        by_containerd: container_runtime(shared.class(spec)?).name != RUNC,
+        by_containerd: container_runtime(shared.class(spec).map_err(|refusal| refusal.reason)?).name != RUNC,
         ..guard_spec(shared, &spec.sandbox_id, stop_signal(spec, &image.config))
     };
     let dir = shared.guards.dir(&spec.sandbox_id);
@@ -329,14 +328,14 @@ pub(super) fn guard_spec(shared: &Shared, id: &str, stop_signal: i32) -> GuardSp
 }
 
 /// Prepares the root file system and records the container. Returns the mounts of the file system.
-async fn make_container(
+async fn create_container(
     shared: &Arc<Shared>,
     order: &Order,
     inputs: &Inputs,
     attached: &Attached,
 ) -> Result<(Vec<Mount>, Recorded), StartError> {
     let image = &*inputs.image;
-    let named = user_name(&order.spec, &image.config);
+    let named = inputs.as_docker.user_name(&image.config);
     // A disk's files stay visible and read-only.
     let may_cover = order.spec.read_only_root && inputs.disk.is_none() && shared.has_local_layers;
     let volumes = if may_cover { image_volumes(&order.spec, &image.config) } else { Vec::new() };
@@ -345,24 +344,26 @@ async fn make_container(
     if let Some(user) = known {
         hand_over(&inputs.binds, &user, shared.ids).await?;
         let container = container(shared, order, inputs, &user, attached, &Layout::default())?;
-        let (rootfs, created) =
-            tokio::join!(prepare(shared, order, image), record_container(shared, order, image, container));
+        let (rootfs, created) = tokio::join!(
+            prepare_rootfs(shared, order, image),
+            record_container(shared, order, inputs, container)
+        );
         let recorded = created?;
         return Ok((rootfs?, recorded));
     }
-    let rootfs = prepare(shared, order, image).await?;
+    let rootfs = prepare_rootfs(shared, order, image).await?;
     let copies_up = shared.class(&order.spec)? == RUNC;
-    let (user, layout) =
-        init_layer::inspect(&order.spec, image, lower_layers(&rootfs), volumes, copies_up).await?;
+    let Inspection { user, layout } =
+        init_layer::inspect(&order.spec, inputs, lower_layers(&rootfs), volumes, copies_up).await?;
     if !layout.odd_etc {
         shared.users.lock().insert((image.chain_id.clone(), named), user.clone());
     }
     hand_over(&inputs.binds, &user, shared.ids).await?;
     let container = container(shared, order, inputs, &user, attached, &layout)?;
-    Ok((rootfs, record_container(shared, order, image, container).await?))
+    Ok((rootfs, record_container(shared, order, inputs, container).await?))
 }
 
-async fn prepare(shared: &Shared, order: &Order, image: &Image) -> Result<Vec<Mount>, StartError> {
+async fn prepare_rootfs(shared: &Shared, order: &Order, image: &Image) -> Result<Vec<Mount>, StartError> {
     let request = PrepareSnapshotRequest {
         snapshotter: shared.config.images.snapshotter.clone(),
         key: order.spec.sandbox_id.clone(),
@@ -393,10 +394,10 @@ struct Recorded {
 async fn record_container(
     shared: &Shared,
     order: &Order,
-    image: &Image,
+    inputs: &Inputs,
     mut container: Container,
 ) -> Result<Recorded, StartError> {
-    let supervision = shared.supervisors.add_to(&mut container, image, order.spec.no_init).await?;
+    let supervision = shared.supervisors.add_to(&mut container, inputs, order.spec.no_init).await?;
     let spec = serde_json::from_slice(container.spec.as_ref().map_or(&[], |spec| &spec.value))
         .map_err(|error| format!("cannot build the container spec: {error}"))?;
     let request = CreateContainerRequest { container: Some(container) };
@@ -411,13 +412,14 @@ fn container(
     user: &User,
     attached: &Attached,
     layout: &Layout,
-) -> Result<Container, String> {
+) -> Result<Container, StartError> {
     let sandbox = &*order.spec;
     let image = &inputs.image;
     let runtime = shared.class(sandbox)?;
     let spec = oci_spec(&Parts {
         sandbox,
         image: &image.config,
+        as_docker: &inputs.as_docker,
         user,
         cgroup: &shared.cgroup(&sandbox.sandbox_id),
         network: attached.namespace.clone(),

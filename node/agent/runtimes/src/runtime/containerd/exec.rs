@@ -31,7 +31,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::{Code, Status};
 use uuid::Uuid;
 
-use super::fifos::{self, Fifos, Stdin};
+use super::fifos::{self, Fifos, OutputPipes, Stdin};
 use super::{RUNC, Shared, call};
 use crate::duplex::Duplex;
 use crate::runtime::container::spec::capabilities;
@@ -51,7 +51,7 @@ const GRACE: Duration = Duration::from_secs(3);
 /// When a command's exit is reported, containerd's shim may still have output to forward, and may be starved of CPU.
 const SILENCE: Duration = Duration::from_secs(2);
 /// The retry interval while containerd is down.
-const PAUSE: Duration = Duration::from_millis(100);
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// The start timeout. It is shorter than the caller's, whose retry would run the command twice.
 const START_DEADLINE: Duration = Duration::from_secs(10);
@@ -75,13 +75,20 @@ pub(super) async fn in_time<T>(start: impl Future<Output = Result<T, ExecError>>
     tokio::time::timeout(START_DEADLINE, start).await.unwrap_or_else(late)
 }
 
+/// A process that containerd has started.
+struct Launched {
+    running: Running,
+    fifos: Fifos,
+    outputs: OutputPipes,
+}
+
 /// Starts a process from its OCI spec.
 async fn launch(
     shared: &Arc<Shared>,
     container: &Container,
     process: &Value,
     stdin: bool,
-) -> Result<(Running, Fifos, pipe::Receiver, Option<pipe::Receiver>), ExecError> {
+) -> Result<Launched, ExecError> {
     let id = container.id.as_str();
     let by_runc = is_run_by_runc(container);
     let exec_id = Uuid::new_v4().simple().to_string();
@@ -116,13 +123,13 @@ async fn launch(
         spec: Some(Any { type_url: PROCESS_TYPE.to_owned(), value: process.to_string().into_bytes() }),
     };
     // containerd waits for their readers.
-    let (stdout, stderr) = fifos.open_outputs().map_err(failed)?;
+    let outputs = fifos.open_outputs().map_err(failed)?;
     let mut tasks = shared.client.tasks();
     call("start a command", tasks.exec(request)).await.map_err(|fault| classify(&fault))?;
     let request = StartRequest { container_id: running.id.clone(), exec_id: running.exec_id.clone() };
     let started = call("start a command", tasks.start(request)).await.map_err(|fault| classify(&fault))?;
     running.group = i32::try_from(started.pid).ok().filter(|pid| by_runc && *pid > 1).map(Pid::from_raw);
-    Ok((running, fifos, stdout, stderr))
+    Ok(Launched { running, fifos, outputs })
 }
 
 #[expect(clippy::needless_pass_by_value, reason = "for `map_err`")]
@@ -136,7 +143,8 @@ pub(super) async fn start_relay(
     container: &Container,
     process: &Value,
 ) -> Result<Duplex, ExecError> {
-    let (running, fifos, reader, _) = launch(shared, container, process, true).await?;
+    let Launched { running, fifos, outputs: OutputPipes { stdout: reader, .. } } =
+        launch(shared, container, process, true).await?;
     let dir = running.dir.clone();
     let held = blocking(move || fifos::hold(&dir)).await.map_err(failed)?;
     let writer = fifos.open_input().map_err(failed)?;
@@ -150,7 +158,8 @@ async fn start(
     process: &Value,
     stdin: bool,
 ) -> Result<Exec, ExecError> {
-    let (running, fifos, stdout, stderr) = launch(shared, container, process, stdin).await?;
+    let Launched { running, fifos, outputs: OutputPipes { stdout, stderr } } =
+        launch(shared, container, process, stdin).await?;
     let running = Arc::new(running);
     let terminal = stderr.is_none();
     let (requests, queue) = mpsc::channel(REQUESTS);
@@ -174,7 +183,7 @@ pub(super) async fn copy(shared: &Arc<Shared>, id: &str, files: FilesTask) -> Re
     let container = container(shared, id).await?;
     let own = own_process(&container)?;
     let pid = first_process(shared, &container).await?;
-    let host = blocking(move || Host::of(pid)).await.ok_or(ExecError::NotRunning)?;
+    let host = blocking(move || Host::find(pid)).await.ok_or(ExecError::NotRunning)?;
     let order = Order {
         host: Some(host),
         groups: shared.hierarchy.memory_groups_of(id, pid),
@@ -223,7 +232,7 @@ async fn process(shared: &Shared, container: &Container, spec: &ExecSpec) -> Res
         let root = vec![PathBuf::from(format!("/proc/{}/root", first_process(shared, container).await?))];
         let name = spec.user.clone();
         let found = blocking(move || User::of_image(&name, &root));
-        let user = found.await.map_err(ExecError::CanNotStart)?;
+        let user = found.await.map_err(|error| ExecError::CanNotStart(error.reason))?;
         let described = user.oci().and_then(|known| Ok((known, capabilities(&user)?)));
         let (known, allowed) = described.map_err(|error| ExecError::CanNotStart(error.to_string()))?;
         process["user"] = json!(known);
@@ -340,7 +349,7 @@ impl Running {
                 match shared.client.tasks().wait(request.clone()).await {
                     // containerd may be restarting. The command keeps running as long as its sandbox does.
                     Err(status) if status.code() != Code::NotFound && shared.guards.handle(&id).is_some() => {
-                        tokio::time::sleep(PAUSE).await;
+                        tokio::time::sleep(RETRY_DELAY).await;
                     }
                     response => return response,
                 }
@@ -361,14 +370,14 @@ impl Running {
                     // Any other error means that the command has exited.
                     if sent.is_err_and(|fault| fault.unanswered) {
                         stdin_closed = false;
-                        tokio::time::sleep(PAUSE).await;
+                        tokio::time::sleep(RETRY_DELAY).await;
                     }
                 }
             }
         };
         self.is_over.store(end.is_ok(), Ordering::Relaxed);
         end.map(|response| i32::try_from(response.into_inner().exit_status).unwrap_or(i32::MAX))
-            .map_err(|status| status.message().to_owned())
+            .map_err(|status| status.message().into())
     }
 }
 
@@ -378,7 +387,8 @@ async fn send_request(shared: &Shared, id: &str, exec_id: &str, group: Option<Pi
     let sent = match request {
         ExecRequest::Signal(number) => {
             // containerd would signal only the command's first process.
-            if let (Some(group), Ok(signal)) = (group, Signal::try_from(number))
+            if let Some(group) = group
+                && let Ok(signal) = Signal::try_from(number)
                 && killpg(group, signal).is_ok()
             {
                 return;
@@ -419,7 +429,7 @@ impl Drop for Running {
                     let request = WaitRequest { container_id: id.clone(), exec_id: exec_id.clone() };
                     // Retry while containerd is down.
                     while !is_over_by(shared.client.tasks().wait(request.clone()).await) {
-                        tokio::time::sleep(PAUSE).await;
+                        tokio::time::sleep(RETRY_DELAY).await;
                     }
                 };
                 let ends = || async { tokio::time::timeout(GRACE, end()).await.is_ok() };

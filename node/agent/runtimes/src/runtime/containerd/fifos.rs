@@ -24,6 +24,12 @@ pub(super) struct Fifos {
     pub(super) stdin: Option<File>,
 }
 
+/// The read ends of a process's output.
+pub(super) struct OutputPipes {
+    pub(super) stdout: pipe::Receiver,
+    /// `None` with a terminal.
+    pub(super) stderr: Option<pipe::Receiver>,
+}
 impl Fifos {
     pub(super) fn make(dir: PathBuf, stdin: bool, terminal: bool) -> io::Result<Self> {
         fs::create_dir(&dir)?;
@@ -46,10 +52,10 @@ impl Fifos {
     }
 
     /// Call this before the start, and read only after it. A FIFO without a writer reads as ended.
-    pub(super) fn open_outputs(&self) -> io::Result<(pipe::Receiver, Option<pipe::Receiver>)> {
+    pub(super) fn open_outputs(&self) -> io::Result<OutputPipes> {
         let open = |name: &str| pipe::OpenOptions::new().open_receiver(self.dir.join(name));
         let stderr = if self.terminal { None } else { Some(open("stderr")?) };
-        Ok((open("stdout")?, stderr))
+        Ok(OutputPipes { stdout: open("stdout")?, stderr })
     }
 
     /// Call this after the start, when the FIFO has a reader.

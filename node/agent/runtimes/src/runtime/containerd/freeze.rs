@@ -15,9 +15,7 @@ pub(super) async fn set_frozen(shared: &Shared, id: &str, frozen: bool) -> Resul
     let dir = shared.guards.dir(id);
     let named = id.to_owned();
     let signalled = blocking(move || set_stopped(&dir, &named, guard_thaws, frozen)).await;
-    if signalled
-        .map_err(|error| RuntimeFault::Processes { sandbox_id: id.to_owned(), what: error.to_string() })?
-    {
+    if signalled.map_err(|error| RuntimeFault::processes(id, &error))? {
         return Ok(());
     }
     let mut tasks = shared.client.tasks();

@@ -20,6 +20,7 @@ use sandkeeper_agent_base::boottime::BootTime;
 use sandkeeper_agent_base::files::{self, FileFault};
 use sandkeeper_agent_images::NAMESPACE;
 use sandkeeper_async::blocking;
+use sandkeeper_vocabulary::nanos::SECOND;
 
 use super::{RuntimeFault, Shared};
 use crate::runtime::shim_client;
@@ -52,10 +53,12 @@ pub(super) async fn sweep(shared: &Shared, exit_time: Duration) -> Result<usize,
     let listed = dir.clone();
     let ids = blocking(move || shim_client::names(&listed)).await?;
     // The claims keep this agent from creating or removing these containers meanwhile.
-    let claims: BTreeMap<_, _> =
-        ids.iter().filter_map(|id| Some((id.clone(), shared.guards.claims.left_over(id)?))).collect();
+    let claims: BTreeMap<_, _> = ids
+        .iter()
+        .filter_map(|id| Some((id.clone(), shared.guards.claims.try_claim_leftovers(id)?)))
+        .collect();
     let claimed: Vec<_> = claims.keys().cloned().collect();
-    let records: _ = dir.clone();
+    let records = dir.clone();
     let boot_id = shared.guards.boot_id.clone();
     let address = shared.config.address.clone();
     let (mut done, shims) = blocking(move || {
@@ -67,7 +70,7 @@ pub(super) async fn sweep(shared: &Shared, exit_time: Duration) -> Result<usize,
     .await?;
 
     let mut ended = Vec::new();
-    for (id, pid, start_ticks) in shims {
+    for LeakedShim { container_id: id, pid, start_ticks } in shims {
         // The next sweep checks that it is gone.
         done.remove(&id);
         // A new container with the same id, which may be another agent's, takes over the shim.
@@ -91,9 +94,15 @@ fn removal_time(record: &Path, boot_id: &str) -> BootTime {
     BootTime(text.strip_prefix(boot_id).and_then(|nanos| nanos.trim().parse().ok()).unwrap_or(0))
 }
 
-/// The container id, process id and start time of each childless shim that the containerd at `address` started before
-/// its container was removed. Blocks.
-fn find(removed: &BTreeMap<String, BootTime>, address: &Path) -> Result<Vec<(String, i32, u64)>, FileFault> {
+struct LeakedShim {
+    container_id: String,
+    pid: i32,
+    /// Its start time, which tells it from a later process with its id.
+    start_ticks: u64,
+}
+
+/// The childless shims that the containerd at `address` started before their containers were removed. Blocks.
+fn find(removed: &BTreeMap<String, BootTime>, address: &Path) -> Result<Vec<LeakedShim>, FileFault> {
     if removed.is_empty() {
         return Ok(Vec::new());
     }
@@ -109,17 +118,18 @@ fn find(removed: &BTreeMap<String, BootTime>, address: &Path) -> Result<Vec<(Str
         }
         let arguments = process.cmdline().unwrap_or_default();
         let flag = |name: &str| arguments.iter().skip_while(|argument| *argument != name).nth(1);
-        let started = BootTime(stat.starttime.saturating_mul(1_000_000_000 / procfs::ticks_per_second()));
+        let nanos_per_tick = SECOND.unsigned_abs() / procfs::ticks_per_second();
+        let started = BootTime(stat.starttime.saturating_mul(nanos_per_tick));
         if let Some(id) = flag("-id")
             && removed.get(id).is_some_and(|removed| started < *removed)
             && flag("-namespace").is_some_and(|namespace| namespace == NAMESPACE)
             && flag("-address").is_some_and(|path| fs::canonicalize(path).is_ok_and(|path| path == address))
         {
-            shims.push((id.clone(), stat.pid, stat.starttime));
+            shims.push(LeakedShim { container_id: id.clone(), pid: stat.pid, start_ticks: stat.starttime });
         }
     }
     // The shim of an adopted container may serve other containers too.
-    shims.retain(|(_, pid, _)| !parents.contains(pid));
+    shims.retain(|shim| !parents.contains(&shim.pid));
     Ok(shims)
 }
 

@@ -1,5 +1,7 @@
 //! The runtime `containerd`: each sandbox is a container, under a guard ([`sandkeeper_agent_shim`]).
 //!
+//! Frozen: it gets fixes, but nothing new. Use the runtime `oci` ([`super::oci`]), which needs no daemon.
+//!
 //! ```text
 //! containerd, namespace `sandkeeper`     a container, its task and its snapshot, each called by the sandbox's id
 //! DATA/sandboxes/<sandbox_id>/           guard.json task.json output, and what every guard has ([`super::shim_client`])
@@ -38,14 +40,17 @@ use parking_lot::{Mutex, MutexGuard};
 use prost_types::FieldMask;
 use sandkeeper_agent_base::boottime::BootTime;
 use sandkeeper_agent_base::ended::Ended;
+use sandkeeper_agent_base::errors::SpecRefusal;
 use sandkeeper_agent_base::files::FileFault;
 use sandkeeper_agent_base::spec::SandboxSpec;
 use sandkeeper_agent_base::table::Order;
 use sandkeeper_agent_base::userns::IdMap;
 use sandkeeper_agent_images::{ContainerdFault, DEFAULT_SNAPSHOTTER, Images};
+use sandkeeper_agent_settings::{AgentConfig, ContainerdConfig, DEFAULT_CLASS};
 use sandkeeper_agent_shim::cgroup::Hierarchy;
 use sandkeeper_async::blocking;
 use sandkeeper_proto::v1::SandboxStats;
+use sandkeeper_vocabulary::labels::containerd::EXPIRES;
 use tokio::sync::mpsc;
 use tonic::Code;
 
@@ -62,10 +67,9 @@ use super::stats::{Counters, Scans, Subject};
 use super::supervisor::Channel;
 use super::waiting::Waiting;
 use super::{
-    CreateError, Exited, Footprint, Lifecycle, Measurement, Recovered, Resources, RuntimeFault,
+    CreateError, Exited, Footprint, Lifecycle, LogError, Measurement, Recovered, Resources, RuntimeFault,
     SandboxVolumes, Suspension, Tasks,
 };
-use crate::config::{AgentConfig, ContainerdConfig, DEFAULT_CLASS};
 use crate::duplex::Duplex;
 
 /// The containerd shim of the default class.
@@ -134,6 +138,7 @@ impl ContainerdRuntime {
             }
             _ => false,
         };
+        // The agent itself gives the layers' files the host ids of containers.
         if config.userns && !has_local_layers {
             let why =
                 "it needs the overlayfs snapshotter, and the agent must see the snapshotter's directory";
@@ -189,7 +194,7 @@ impl Shared {
     }
 
     /// The runtime of the sandbox's class: a containerd shim or a runc-compatible program.
-    fn class(&self, spec: &SandboxSpec) -> Result<&str, String> {
+    fn class(&self, spec: &SandboxSpec) -> Result<&str, SpecRefusal> {
         class_of(spec, &self.config.classes).map(String::as_str)
     }
 
@@ -267,9 +272,9 @@ impl Resources for ContainerdRuntime {
 
 #[async_trait]
 impl Lifecycle for ContainerdRuntime {
-    fn admit(&self, spec: &SandboxSpec) -> Result<(), String> {
+    fn admit(&self, spec: &SandboxSpec) -> Result<(), SpecRefusal> {
         if spec.image.is_empty() {
-            return Err("the containerd runtime requires an image; set --image".to_owned());
+            return Err("the containerd runtime requires an image; set --image".into());
         }
         self.shared.class(spec)?;
         self.shared.volumes.admit(spec)?;
@@ -292,7 +297,7 @@ impl Lifecycle for ContainerdRuntime {
     async fn create(&self, order: Order) -> Result<(), CreateError> {
         let id = order.spec.sandbox_id.clone();
         let _entry = self.shared.waiting.enter(&order.spec);
-        self.shared.guards.claims.while_made(&id, Box::pin(create::create(&self.shared, order))).await
+        self.shared.guards.claims.during_create(&id, Box::pin(create::create(&self.shared, order))).await
     }
 
     fn give_up(&self, sandbox_id: &str) {
@@ -312,7 +317,7 @@ impl Lifecycle for ContainerdRuntime {
         }
         // containerd removes a label whose value is empty.
         let label = expires_at.map(|at| record::in_unix_nanos(at).to_string()).unwrap_or_default();
-        self.shared.label(sandbox_id, HashMap::from([(record::EXPIRES.to_owned(), label)])).await?;
+        self.shared.label(sandbox_id, HashMap::from([(EXPIRES.to_owned(), label)])).await?;
         self.shared.labelled().insert(sandbox_id.to_owned(), expires_at);
         Ok(())
     }
@@ -383,7 +388,7 @@ impl Tasks for ContainerdRuntime {
         self.shared.guards.networks.dial_inside(sandbox, port).await.map(Duplex::Tcp)
     }
 
-    fn log(&self, sandbox_id: &str) -> Result<PathBuf, String> {
+    fn log(&self, sandbox_id: &str) -> Result<PathBuf, LogError> {
         Ok(self.shared.guards.log(sandbox_id))
     }
 }

@@ -3,28 +3,15 @@
 
 use std::collections::HashMap;
 use std::path::Path;
-use std::time::SystemTime;
 
 use containerd_api::services::containers::v1::Container;
 use prost_types::Any;
 use sandkeeper_agent_base::boottime::BootTime;
 use sandkeeper_agent_base::spec::{SandboxSpec, is_usable_id};
-
-/// The owning agent. A container without this label is unmanaged.
-pub(super) const AGENT: &str = "sandkeeper/agent";
-/// That agent's data directory. Agents of two clusters on one host may have the same id.
-const DATA_DIR: &str = "sandkeeper/data-dir";
-const CLUSTER: &str = "sandkeeper/cluster";
-const NAMESPACE: &str = "sandkeeper/namespace";
-const NAME: &str = "sandkeeper/name";
-const GENERATION: &str = "sandkeeper/generation";
-const CREATED: &str = "sandkeeper/create-timestamp";
-/// The expiry in Unix nanoseconds. Absent if it never expires.
-pub(super) const EXPIRES: &str = "sandkeeper/expires";
-/// The name of the container extension with the whole spec.
-const SPEC: &str = "sandkeeper/spec";
-/// The extension's type URL, which containerd does not interpret.
-const SPEC_TYPE: &str = "sandkeeper/spec+json";
+use sandkeeper_system::unix_time;
+use sandkeeper_vocabulary::labels::containerd::{
+    AGENT, CLUSTER, CREATED, DATA_DIR, EXPIRES, GENERATION, NAME, NAMESPACE, SPEC, SPEC_TYPE,
+};
 
 /// Identifies the agent that owns a container.
 #[derive(Clone, Debug)]
@@ -119,8 +106,7 @@ pub(super) fn adoption(owner: &Owner, cluster_id: &str) -> HashMap<String, Strin
 }
 
 fn unix_nanos() -> i128 {
-    let since = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-    since.as_nanos() as i128
+    unix_time::now().as_nanos() as i128
 }
 
 /// Converts to wall-clock time, for operators and for an agent that has lost its records.

@@ -14,10 +14,9 @@ use sandkeeper_agent_base::ended::Ended;
 use sandkeeper_agent_base::files::{self, FileFault};
 use sandkeeper_agent_base::table::{Order, Phase};
 use sandkeeper_agent_images::{self as images, ContainerdFault};
-use sandkeeper_agent_shim::{
-    self as shim, ExitRecord, GuardSpec, Instructions, Outcome, SandboxDir, ShimProcess,
-};
+use sandkeeper_agent_shim::{self as shim, ExitRecord, GuardSpec, Instructions, Outcome, SandboxDir};
 use sandkeeper_async::blocking;
+use sandkeeper_vocabulary::labels::containerd::AGENT;
 use tokio::net::unix::pipe;
 use tonic::{Code, Response};
 
@@ -25,11 +24,11 @@ use super::create::{attach_guard, guard_spec};
 use super::record::{self, Record};
 use super::{Recovered, RuntimeFault, Shared, call, exec, remove};
 use crate::runtime::exec::ExecError;
-use crate::runtime::shim_client::{self, GuardHandle, Guarded, Start, Traces};
+use crate::runtime::shim_client::{self, GuardError, GuardHandle, Guarded, LiveGuard, Start, Traces};
 
 /// The attempts, and the delay between them, to query a task whose state is unknown.
-const LOOKS: u32 = 10;
-const PAUSE: Duration = Duration::from_secs(1);
+const MAX_QUERIES: u32 = 10;
+const QUERY_DELAY: Duration = Duration::from_secs(1);
 
 pub(super) async fn recover(shared: &Arc<Shared>) -> Result<Vec<Recovered>, RuntimeFault> {
     let containers = containers(shared).await?;
@@ -71,8 +70,8 @@ async fn recover_one(
     let Record { spec, expires_at } = found;
     let id = spec.sandbox_id.clone();
     let dir = shared.guards.dir(&id);
-    let seen = blocking(move || look(&dir)).await?;
-    let was_started = seen.has_task_record && task.is_none_or(|task| task.status() != Status::Created);
+    let records = blocking(move || read_records(&dir)).await?;
+    let was_started = records.has_task_record && task.is_none_or(|task| task.status() != Status::Created);
     if !is_ours && task.is_none_or(|task| task.status() == Status::Stopped) {
         // Unmanaged containers can be adopted while they run. Stopped ones are left to their owner.
         return Ok(None);
@@ -83,7 +82,7 @@ async fn recover_one(
         remove::clear(shared, &id).await?;
         return Ok(None);
     }
-    let instructions = seen.instructions.unwrap_or_else(|| shared.guards.instructions(expires_at, None));
+    let instructions = records.instructions.unwrap_or_else(|| shared.guards.instructions(expires_at, None));
     let expires_at = instructions.expires_at;
     let lease = instructions.lease;
     shared.labelled().insert(id.clone(), expires_at);
@@ -91,8 +90,8 @@ async fn recover_one(
     shared.volumes.hold(&spec).keep();
     let order =
         Order { spec: Arc::new(spec), expires_at, expire_time: None, lease, heard: None, idle_timeout: None };
-    let ended = match seen.guard {
-        Some((alive, process)) => {
+    let ended = match records.guard {
+        Some(LiveGuard { alive, process }) => {
             let dir = shared.guards.dir(&id);
             let path = dir.alive();
             let alive = pipe::Receiver::from_file(alive).map_err(FileFault::of("watch", &path))?;
@@ -155,7 +154,7 @@ pub(super) async fn traces(shared: &Shared) -> Result<Traces, RuntimeFault> {
     }
     let request = ListSnapshotsRequest {
         snapshotter: shared.config.images.snapshotter.clone(),
-        filters: vec![format!("kind==active,labels.{:?}=={:?}", record::AGENT, shared.owner.agent_id)],
+        filters: vec![format!("kind==active,labels.{:?}=={:?}", AGENT, shared.owner.agent_id)],
     };
     let mut snapshots = call("list snapshots", shared.client.snapshots().list(request)).await?;
     while let Some(part) = snapshots.message().await.map_err(ContainerdFault::of("list snapshots"))? {
@@ -167,17 +166,17 @@ pub(super) async fn traces(shared: &Shared) -> Result<Traces, RuntimeFault> {
 }
 
 /// The records in a container's directory.
-struct Seen {
-    guard: Option<(std::fs::File, ShimProcess)>,
+struct Records {
+    guard: Option<LiveGuard>,
     /// The guard was sent the container's process id, which is the last step before the start.
     has_task_record: bool,
     instructions: Option<Instructions>,
 }
 
-fn look(dir: &SandboxDir) -> Result<Seen, RuntimeFault> {
+fn read_records(dir: &SandboxDir) -> Result<Records, RuntimeFault> {
     let id = dir.path().file_name().unwrap_or_default().to_string_lossy().into_owned();
     let task = dir.path().join("task.json");
-    Ok(Seen {
+    Ok(Records {
         guard: shim_client::live_guard(&id, dir)?,
         has_task_record: dir.read_task().map_err(FileFault::of("read", &task))?.is_some(),
         // A power cut may have lost them. The labels then apply, and the leader resends the lease.
@@ -187,7 +186,7 @@ fn look(dir: &SandboxDir) -> Result<Seen, RuntimeFault> {
 
 /// Replaces a container's dead guard. `Some`: the container has exited, with this result.
 pub(super) async fn guard_again(shared: &Arc<Shared>, id: &str) -> Result<Option<Ended>, RuntimeFault> {
-    let fault = |what: String| RuntimeFault::Processes { sandbox_id: id.to_owned(), what };
+    let fault = |what: &str| RuntimeFault::processes(id, what);
     let Some(task) = task(shared, id).await? else {
         let reason =
             "vanished: the host was restarted, or the container was stopped outside Sandkeeper".to_owned();
@@ -209,9 +208,7 @@ pub(super) async fn guard_again(shared: &Arc<Shared>, id: &str) -> Result<Option
         return Ok(Some(ended));
     }
     if is_unclear(&task) {
-        return Err(fault(
-            "the container's status is unknown: its containerd shim is not responding".to_owned(),
-        ));
+        return Err(fault("the container's status is unknown: its containerd shim is not responding"));
     }
     tracing::warn!(sandbox_id = id, "starting a new guard for a container that has none");
     let starting = Arc::clone(shared);
@@ -220,28 +217,29 @@ pub(super) async fn guard_again(shared: &Arc<Shared>, id: &str) -> Result<Option
         Ok(container) => !exec::is_run_by_runc(&container),
         // A missing container has no processes.
         Err(ExecError::NotRunning) => false,
-        Err(error) => return Err(fault(error.to_string())),
+        Err(error) => return Err(fault(&error.to_string())),
     };
     // An earlier attempt may have left an abandoned guard.
     shared.guards.dismiss(id).await?;
     let (mut guard, instructions) = blocking(move || start_guard(&starting, &named, by_containerd)).await?;
-    guard.wait_for("ready").await.map_err(fault)?;
-    attach_guard(shared, id, task.pid, &mut guard).await.map_err(fault)?;
+    let guard_fault = |error: GuardError| fault(&error.reason);
+    guard.wait_for("ready").await.map_err(guard_fault)?;
+    attach_guard(shared, id, task.pid, &mut guard).await.map_err(guard_fault)?;
     // Include instructions that arrived while there was no guard, or while this one started.
     let instructions = shared.guards.handle(id).map_or(instructions, |before| before.wanted());
-    guard.watch(shared, id, instructions).map_err(fault)?;
+    guard.watch(shared, id, instructions).map_err(guard_fault)?;
     Ok(None)
 }
 
 /// The container's task, or `None` if it has none. Waits for a shim that is slow to respond.
 pub(super) async fn task(shared: &Shared, id: &str) -> Result<Option<Process>, ContainerdFault> {
-    let mut looks = 0;
+    let mut queries = 0;
     loop {
-        looks += 1;
+        queries += 1;
         let request = GetRequest { container_id: id.to_owned(), ..GetRequest::default() };
         match call("look up a task", shared.client.tasks().get(request)).await {
-            Ok(response) if looks < LOOKS && response.process.as_ref().is_some_and(is_unclear) => {
-                tokio::time::sleep(PAUSE).await;
+            Ok(response) if queries < MAX_QUERIES && response.process.as_ref().is_some_and(is_unclear) => {
+                tokio::time::sleep(QUERY_DELAY).await;
             }
             Ok(response) => return Ok(response.process),
             Err(fault) if fault.code == Code::NotFound => return Ok(None),

@@ -23,7 +23,7 @@ const GUARD_MARGIN: Duration = Duration::from_secs(5);
 /// A container that survives SIGKILL for this long is blocked on a device.
 const DEADLINE: Duration = Duration::from_secs(10);
 /// The retry interval.
-const PAUSE: Duration = Duration::from_millis(5);
+const RETRY_DELAY: Duration = Duration::from_millis(5);
 
 pub(super) async fn remove(
     shared: &Arc<Shared>,
@@ -92,7 +92,7 @@ async fn clear_container(shared: &Shared, sandbox_id: &str) -> Result<(), Runtim
         call("remove a container", containers.delete(container)),
         remove_snapshot(shared, sandbox_id)
     );
-    absent_is_good(container)?;
+    ignore_not_found(container)?;
     snapshot
 }
 
@@ -107,7 +107,7 @@ async fn remove_snapshot(shared: &Shared, sandbox_id: &str) -> Result<(), Runtim
         snapshotter: shared.config.images.snapshotter.clone(),
         key: sandbox_id.to_owned(),
     };
-    Ok(absent_is_good(call("remove a root file system", shared.client.snapshots().remove(snapshot)).await)?)
+    Ok(ignore_not_found(call("remove a root file system", shared.client.snapshots().remove(snapshot)).await)?)
 }
 
 /// Deletes the task of a container, and kills it if it still runs.
@@ -132,11 +132,11 @@ pub(super) async fn delete_task(shared: &Shared, sandbox_id: &str) -> Result<(),
         };
         // It may have exited meanwhile.
         let _ = call("kill a task", tasks.kill(request)).await;
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(RETRY_DELAY).await;
     }
 }
 
-fn absent_is_good<T>(response: Result<T, ContainerdFault>) -> Result<(), ContainerdFault> {
+fn ignore_not_found<T>(response: Result<T, ContainerdFault>) -> Result<(), ContainerdFault> {
     match response {
         Err(fault) if fault.code != Code::NotFound => Err(fault),
         _ => Ok(()),

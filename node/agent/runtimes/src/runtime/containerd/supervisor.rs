@@ -13,12 +13,14 @@ use containerd_api::v1::types::Status;
 use oci_spec::image::Os;
 use parking_lot::Mutex;
 use sandkeeper_agent_base::causes::with_causes;
-use sandkeeper_agent_images::{self as images, Image};
+use sandkeeper_agent_images::{self as images};
 use sandkeeper_agent_shim::enter::Host;
 use sandkeeper_async::blocking;
+use sandkeeper_vocabulary::labels::containerd::SUPERVISOR;
 use serde_json::Value;
 
 use super::{RuntimeFault, Shared, call, exec};
+use crate::runtime::container::inputs::Inputs;
 use crate::runtime::container::supervisor::program::Copies;
 use crate::runtime::container::supervisor::{open_socket, spec};
 use crate::runtime::exec::ExecError;
@@ -26,9 +28,6 @@ use crate::runtime::images::StartError;
 use crate::runtime::liveness::Liveness;
 use crate::runtime::shim_client::Guards;
 use crate::runtime::supervisor::{self, Channel, OomKills, oom_counters};
-
-/// The label that names a container's copy of the program. Containers of release 0.1.0 and adopted ones lack it.
-const LABEL: &str = "sandkeeper/supervisor";
 
 /// How a container gets its supervisor.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -55,15 +54,15 @@ impl Supervisors {
         Self { copies, first_processes: Mutex::default() }
     }
 
-    /// Adds the supervisor to a container of `image` that is about to be created.
+    /// Adds the supervisor to a container that is about to be created.
     pub(super) async fn add_to(
         &self,
         container: &mut Container,
-        image: &Image,
+        inputs: &Inputs,
         no_init: bool,
     ) -> Result<Supervision, StartError> {
         // A runtime class may run the images of another system, such as WebAssembly.
-        let Some(encoded) = container.spec.as_mut().filter(|_| *image.config.os() == Os::Linux) else {
+        let Some(encoded) = container.spec.as_mut().filter(|_| *inputs.image.config.os() == Os::Linux) else {
             return Ok(Supervision::None);
         };
         let copies = Arc::clone(&self.copies);
@@ -72,16 +71,23 @@ impl Supervisors {
         let mut described: Value = serde_json::from_slice(&encoded.value)
             .map_err(|error| format!("cannot build the container spec: {error}"))?;
         let own_network = has_own_network(&described);
-        let is_init = spec::add(&mut described, &name, &self.copies.path(&name), no_init, own_network);
+        let is_init = spec::add(
+            &mut described,
+            &name,
+            &self.copies.path(&name),
+            no_init,
+            own_network,
+            &inputs.as_docker,
+        );
         encoded.value = described.to_string().into_bytes();
-        container.labels.insert(LABEL.to_owned(), name);
+        container.labels.insert(SUPERVISOR.to_owned(), name);
         Ok(if is_init { Supervision::Init } else { Supervision::Side })
     }
 
     /// Records the first process of a container that has a supervisor and is run by runc's shim.
     pub(super) async fn remember(&self, sandbox_id: &str, pid: u32) -> Option<Host> {
         let pid = i32::try_from(pid).ok()?;
-        let host = blocking(move || Host::of(pid)).await?;
+        let host = blocking(move || Host::find(pid)).await?;
         self.first_processes.lock().insert(sandbox_id.to_owned(), host);
         Some(host)
     }
@@ -100,7 +106,8 @@ pub(super) async fn sweep(shared: &Shared) -> Result<(), RuntimeFault> {
     }
     let containers = async { images::containers(&shared.client).await.map(tonic::Response::new) };
     let containers = call("list containers", containers).await?;
-    let used = containers.into_iter().filter_map(|mut container| container.labels.remove(LABEL)).collect();
+    let used =
+        containers.into_iter().filter_map(|mut container| container.labels.remove(SUPERVISOR)).collect();
     Ok(blocking(move || copies.remove_unused(&used)).await?)
 }
 
@@ -111,7 +118,7 @@ pub(super) async fn connect(shared: &Arc<Shared>, id: &str) -> Result<Option<Cha
     let mut container = None;
     if host.is_none() {
         let found = container.insert(exec::container(shared, id).await?);
-        if !found.labels.contains_key(LABEL) {
+        if !found.labels.contains_key(SUPERVISOR) {
             return Ok(None);
         }
         if exec::is_run_by_runc(found) {
@@ -157,7 +164,7 @@ async fn relay(
     liveness: Liveness,
     oom_kills: OomKills,
 ) -> Result<Channel, ExecError> {
-    let name = container.labels.get(LABEL).ok_or(ExecError::NotRunning)?;
+    let name = container.labels.get(SUPERVISOR).ok_or(ExecError::NotRunning)?;
     let mut described = exec::own_spec(container)?;
     let process = spec::relay(described["process"].take(), name, has_own_network(&described));
     Ok(Channel::new(exec::start_relay(shared, container, &process).await?, liveness, oom_kills))

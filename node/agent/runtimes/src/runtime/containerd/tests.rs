@@ -57,8 +57,10 @@ impl Engine for Containerd {
     ) -> ContainerdRuntime {
         let config =
             ContainerdConfig { address: self.address(), guard_program: Some(guard_program()), ..config };
-        let agent =
-            AgentConfig { runtime: crate::config::RuntimeConfig::Containerd(config.clone()), ..agent };
+        let agent = AgentConfig {
+            runtime: sandkeeper_agent_settings::RuntimeConfig::Containerd(config.clone()),
+            ..agent
+        };
         ContainerdRuntime::open(&agent, config, exits).await.unwrap()
     }
 

@@ -35,7 +35,7 @@ pub(in crate::runtime) fn start_supervisor(
         drop(listener);
         let mut reports = io::BufReader::new(socket.map_err(|error| error.to_string())?).lines();
         has_started(reports.next())?;
-        exit_code(reports.next())
+        exit_code(reports.next()).map_err(|error| error.reason)
     });
     let reason = match started {
         Ok(0) => return Ok(()),
@@ -104,7 +104,7 @@ fn exit_code(line: Option<io::Result<String>>) -> ExecEnd {
     match report(line)? {
         Report::Exited(code) => Ok(code),
         Report::Signalled(number) => Ok(128 + number),
-        report => Err(format!("unexpected message {report:?}")),
+        report => Err(format!("unexpected message {report:?}").into()),
     }
 }
 

@@ -1,4 +1,7 @@
 //! Processes that enter a sandbox from outside. Containers without a supervisor run their commands and copies this way.
+//!
+//! Frozen: it gets fixes, but nothing new. That applies to those commands and copies: add a task to the supervisor
+//! instead, which [`super::supervisor`] reaches.
 
 mod entered;
 
@@ -8,6 +11,7 @@ use std::pin::Pin;
 use std::time::Duration;
 
 pub(super) use entered::{start_copy, start_supervisor};
+use sandkeeper_agent_base::message_error;
 pub use sandkeeper_agent_shim::enter::FilesTask;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::mpsc;
@@ -70,8 +74,13 @@ pub enum ExecError {
     TooMany(String),
 }
 
-/// A command's exit code (128 plus the number for a signal), or why it is unknown.
-pub type ExecEnd = Result<i32, String>;
+message_error! {
+    /// Why the exit status of a command is unknown.
+    pub struct WaitError;
+}
+
+/// A command's exit code, or 128 plus the number of its signal.
+pub type ExecEnd = Result<i32, WaitError>;
 
 /// A running command. Dropping this signals it to stop, and kills it soon after.
 pub struct Exec {

@@ -14,7 +14,7 @@ const CONTAINERD_DEADLINE: Duration = Duration::from_secs(30);
 /// The timeout of one call. Creating a task takes 50 ms, and seconds on a busy host.
 const CALL_DEADLINE: Duration = Duration::from_secs(60);
 /// The delay between two attempts to connect.
-const PAUSE: Duration = Duration::from_millis(200);
+const RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// Creates a client, and waits until containerd responds.
 pub(in crate::runtime) async fn connect(address: &Path) -> Result<Client, RuntimeFault> {
@@ -54,9 +54,10 @@ pub(in crate::runtime) async fn wait_for_containerd(
         if begun.elapsed() > CONTAINERD_DEADLINE {
             return Err(RuntimeFault::NoContainerd { address: address.to_owned(), why: fault.message });
         }
-        if !std::mem::replace(&mut warned, true) {
+        if !warned {
+            warned = true;
             tracing::warn!(address = %address.display(), why = fault.message, "waiting for containerd");
         }
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(RETRY_DELAY).await;
     }
 }

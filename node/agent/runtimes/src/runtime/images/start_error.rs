@@ -1,11 +1,15 @@
 //! Why a sandbox with an image did not start, and whether the sandbox or the host is at fault.
 
+use std::fmt::Display;
+
 use sandkeeper_agent_base::causes::with_causes;
+use sandkeeper_agent_base::errors::SpecRefusal;
 use sandkeeper_agent_base::files::FileFault;
 use sandkeeper_agent_images::{ContainerdFault, UNPACK};
 use tonic::Code;
 
 use crate::runtime::CreateError;
+use crate::runtime::shim_client::GuardError;
 
 /// The action of containerd that stores the sandbox's spec and labels.
 pub(in crate::runtime) const CREATE: &str = "create a container";
@@ -38,21 +42,30 @@ const NO_RUNTIME_LOG: &str = "unable to retrieve OCI runtime error";
 const HELPER_DIED: &str = "can't get final child's PID from pipe";
 
 /// Why a sandbox with an image did not start.
-#[derive(Debug)]
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub(in crate::runtime) enum StartError {
     /// The sandbox is at fault, so it would fail on any host.
+    #[error("{0}")]
     Permanent(String),
     /// This host is at fault, so another one may succeed.
+    #[error("{0}")]
     Here(String),
     /// A retry may succeed: containerd restarted, or runc failed before it started anything.
+    #[error("{0}")]
     Transient(String),
     /// See [`CreateError::MemoryLost`].
+    #[error("{0}")]
     MemoryLost(String),
     /// See [`CreateError::MemoryConsumed`].
+    #[error("{0}")]
     MemoryConsumed(String),
 }
 
 impl StartError {
+    /// Blames this host for `error`.
+    pub(in crate::runtime) fn here(error: impl Display) -> Self {
+        Self::Here(error.to_string())
+    }
     /// Classifies a failure to create or start the process of a container of `image`.
     pub(in crate::runtime) fn of_task(fault: &ContainerdFault, image: &str) -> Self {
         let message = fault.message.trim_end_matches(": unknown");
@@ -115,6 +128,17 @@ impl From<FileFault> for StartError {
     }
 }
 
+impl From<GuardError> for StartError {
+    fn from(error: GuardError) -> Self {
+        Self::Here(error.reason)
+    }
+}
+
+impl From<SpecRefusal> for StartError {
+    fn from(refusal: SpecRefusal) -> Self {
+        Self::Permanent(refusal.reason)
+    }
+}
 impl From<String> for StartError {
     fn from(reason: String) -> Self {
         Self::Permanent(reason)

@@ -4,6 +4,7 @@ use std::collections::{BTreeSet, HashSet};
 use std::path::{Component, Path, PathBuf};
 
 use oci_spec::image::ImageConfiguration;
+use sandkeeper_agent_base::errors::SpecRefusal;
 use sandkeeper_agent_base::spec::{SandboxSpec, is_reserved};
 use sandkeeper_agent_shim::{GENERATION_VARIABLE, ID_VARIABLE};
 use sandkeeper_supervisor::PAUSE;
@@ -21,7 +22,7 @@ const INIT_PATHS: [&str; 3] = ["/init", "/sbin/init", "/usr/sbin/init"];
 pub(in crate::runtime) fn command_line(
     sandbox: &SandboxSpec,
     image: &ImageConfiguration,
-) -> Result<Vec<String>, String> {
+) -> Result<Vec<String>, SpecRefusal> {
     let config = image.config().as_ref();
     let entrypoint = config.and_then(|config| config.entrypoint().clone()).unwrap_or_default();
     let cmd = config.and_then(|config| config.cmd().clone()).unwrap_or_default();
@@ -31,7 +32,7 @@ pub(in crate::runtime) fn command_line(
         (false, _) => [sandbox.command.clone(), sandbox.args.clone()].concat(),
     };
     if words.is_empty() {
-        return Err("the image has no entrypoint or command; give a command after `--`".to_owned());
+        return Err("the image has no entrypoint or command; give a command after `--`".into());
     }
     Ok(words)
 }

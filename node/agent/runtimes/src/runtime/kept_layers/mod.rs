@@ -172,6 +172,7 @@ impl KeptLayers {
 
     /// A layer that no process uses. Blocks.
     pub(super) fn find(&self, id: &LayerId) -> Result<StoredLayer, LayerError> {
+        // Until its generation is removed, the layer may still be in `work/`, and only that generation's record describes it.
         let kept = self.path(id);
         let last = self
             .record(&id.sandbox_id)

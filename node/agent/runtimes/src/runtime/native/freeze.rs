@@ -39,8 +39,5 @@ pub(super) async fn set_frozen(shims: &Shims, sandbox_id: &str, frozen: bool) ->
         // It has been removed meanwhile.
         _ => Ok(()),
     });
-    changed.await.map_err(|error| RuntimeFault::Processes {
-        sandbox_id: sandbox_id.to_owned(),
-        what: error.to_string(),
-    })
+    changed.await.map_err(|error| RuntimeFault::processes(sandbox_id, &error))
 }

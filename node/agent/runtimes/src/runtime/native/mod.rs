@@ -14,11 +14,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use sandkeeper_agent_base::errors::SpecRefusal;
 use sandkeeper_agent_base::host_dirs::HostDir;
 use sandkeeper_agent_base::logs::Clock;
 use sandkeeper_agent_base::spec::{NetworkMode, SandboxSpec};
 use sandkeeper_agent_base::table::Order;
 use sandkeeper_agent_images::Images;
+use sandkeeper_agent_settings::{AgentConfig, OciConfig, ProcessConfig};
 use sandkeeper_agent_shim::cgroup::Hierarchy;
 use sandkeeper_async::blocking;
 use sandkeeper_builder::Log;
@@ -32,10 +34,9 @@ use super::shim_client::{self, Guards, Swept};
 use super::stats::{Counters, Subject};
 use super::supervisor::Channel;
 use super::{
-    CreateError, Exited, Footprint, KeptLayers, Lifecycle, Measurement, Recovered, Resources, RuntimeFault,
-    SandboxVolumes, Suspension, Tasks, images,
+    CreateError, Exited, Footprint, JobError, KeptLayers, Lifecycle, LogError, Measurement, Recovered,
+    Resources, RuntimeFault, SandboxVolumes, Suspension, Tasks, images,
 };
-use crate::config::{AgentConfig, OciConfig, ProcessConfig};
 use crate::duplex::Duplex;
 
 /// The runtime of one agent.
@@ -80,11 +81,11 @@ impl NativeRuntime {
         Ok(Self { shims, processes, containers: Some(Arc::new(containers?)) })
     }
 
-    fn kind(&self, spec: &SandboxSpec) -> Result<Kind<'_>, String> {
+    fn kind(&self, spec: &SandboxSpec) -> Result<Kind<'_>, SpecRefusal> {
         match (&self.containers, &self.processes) {
             (Some(containers), _) if !spec.image.is_empty() => Ok(Kind::Container(containers)),
             (_, Some(config)) => Ok(Kind::Process(config)),
-            (_, None) => Err("the oci runtime requires an image; set --image".to_owned()),
+            (_, None) => Err("the oci runtime requires an image; set --image".into()),
         }
     }
 }
@@ -121,7 +122,7 @@ impl Resources for NativeRuntime {
 
 #[async_trait]
 impl Lifecycle for NativeRuntime {
-    fn admit(&self, spec: &SandboxSpec) -> Result<(), String> {
+    fn admit(&self, spec: &SandboxSpec) -> Result<(), SpecRefusal> {
         match self.kind(spec)? {
             Kind::Container(containers) => containers.admit(spec)?,
             Kind::Process(_) => process::admit(&self.shims, spec)?,
@@ -142,10 +143,12 @@ impl Lifecycle for NativeRuntime {
         let id = order.spec.sandbox_id.clone();
         let _entry = self.shims.waiting.enter(&order.spec);
         let claims = &self.shims.guards.claims;
-        match self.kind(&order.spec).map_err(CreateError::Start)? {
-            Kind::Container(containers) => claims.while_made(&id, Box::pin(containers.create(order))).await,
+        match self.kind(&order.spec)? {
+            Kind::Container(containers) => {
+                claims.during_create(&id, Box::pin(containers.create(order))).await
+            }
             Kind::Process(config) => {
-                claims.while_made(&id, process::create(&self.shims, config, order)).await
+                claims.during_create(&id, process::create(&self.shims, config, order)).await
             }
         }
     }
@@ -217,10 +220,7 @@ impl Suspension for NativeRuntime {
             Some(containers) => containers.save(id).await,
             None => Err(io::ErrorKind::Unsupported.into()),
         };
-        saved.map_err(|error| RuntimeFault::Processes {
-            sandbox_id: sandbox_id.to_owned(),
-            what: error.to_string(),
-        })
+        saved.map_err(|error| RuntimeFault::processes(sandbox_id, &error))
     }
 }
 
@@ -249,7 +249,7 @@ impl Tasks for NativeRuntime {
         }
     }
 
-    fn log(&self, sandbox_id: &str) -> Result<PathBuf, String> {
+    fn log(&self, sandbox_id: &str) -> Result<PathBuf, LogError> {
         Ok(self.shims.guards.log(sandbox_id))
     }
 
@@ -257,13 +257,13 @@ impl Tasks for NativeRuntime {
         (!self.shims.is_container(sandbox_id)).then(|| Arc::clone(&self.shims.clock))
     }
 
-    async fn runners(&self, sandbox_id: &str, user: &str) -> Result<oci::RunnersSpec, String> {
+    async fn runners(&self, sandbox_id: &str, user: &str) -> Result<oci::RunnersSpec, JobError> {
         let containers = Arc::clone(self.containers.as_ref().ok_or(super::CANNOT_RUN_CASES)?);
         let sandbox_id = sandbox_id.to_owned();
         let user = user.to_owned();
         blocking(move || containers.runners(&sandbox_id, &user))
             .await
-            .map_err(|error| format!("cannot run cases: {error}"))
+            .map_err(|error| format!("cannot run cases: {error}").into())
     }
 
     async fn build(
@@ -271,7 +271,7 @@ impl Tasks for NativeRuntime {
         sandbox: Arc<SandboxSpec>,
         task: BuildTask,
         log: Log,
-    ) -> Result<BuildResult, String> {
+    ) -> Result<BuildResult, JobError> {
         self.containers.as_ref().ok_or(super::CANNOT_BUILD)?.build(sandbox, task, log).await
     }
 
@@ -296,8 +296,7 @@ impl Tasks for NativeRuntime {
             .containers
             .as_ref()
             .ok_or_else(|| ExecError::NotSupported(super::CANNOT_COMMIT.to_owned()))?;
-        let committed = Box::pin(containers.commit(sandbox_id, namespace, task)).await;
-        committed.map_err(|why| ExecError::CanNotStart(format!("cannot copy the sandbox's files: {why}")))
+        Box::pin(containers.commit(sandbox_id, namespace, task)).await
     }
 }
 

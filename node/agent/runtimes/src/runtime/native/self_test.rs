@@ -9,6 +9,8 @@ use sandkeeper_agent_base::boottime::BootTime;
 use sandkeeper_agent_base::causes::with_causes;
 use sandkeeper_agent_base::spec::{NetworkMode, SandboxSpec};
 use sandkeeper_agent_base::table::Order;
+use sandkeeper_agent_network::spare_subnet;
+use sandkeeper_agent_settings::{AgentConfig, OciConfig};
 use sandkeeper_async::blocking;
 use sandkeeper_supervisor::PAUSE;
 use serde::{Deserialize, Serialize};
@@ -18,9 +20,7 @@ use tokio::sync::mpsc;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::NativeRuntime;
-use crate::config::{AgentConfig, OciConfig};
 use crate::runtime::Lifecycle as _;
-use sandkeeper_agent_network::spare_subnet;
 
 /// What has failed in a test.
 #[derive(Debug, Deserialize, Serialize)]

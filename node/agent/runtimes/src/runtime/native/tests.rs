@@ -242,7 +242,7 @@ async fn commands_that_this_runtime_can_not_run_are_not_admitted() {
     let refused = |change: fn(&mut SandboxSpec)| {
         let mut order = order("a", "true");
         change(Arc::make_mut(&mut order.spec));
-        agent.runtime.admit(&order.spec).unwrap_err()
+        agent.runtime.admit(&order.spec).unwrap_err().reason
     };
     assert!(refused(|spec| spec.command.clear()).contains("requires a command"));
     assert!(refused(|spec| spec.image = "busybox".to_owned()).contains("cannot run image busybox"));

@@ -13,6 +13,7 @@ use sandkeeper_async::blocking;
 use tokio::sync::OnceCell;
 
 use crate::runtime::child_workload::Shims;
+use crate::runtime::images::StartError;
 
 /// The CPUs of each pinned container, by sandbox id. The first use reads those of an earlier agent from their records.
 #[derive(Debug, Default)]
@@ -31,12 +32,12 @@ impl Affinities {
         &self,
         shims: &Arc<Shims>,
         sandbox: &SandboxSpec,
-    ) -> Result<Option<ShownLimits>, String> {
+    ) -> Result<Option<ShownLimits>, StartError> {
         if !sandbox.shows_limits() || sandbox.build {
             return Ok(None);
         }
         let own = sched_getaffinity(Pid::this())
-            .map_err(|error| format!("cannot read the agent's CPU affinity: {error}"))?;
+            .map_err(|error| StartError::Here(format!("cannot read the agent's CPU affinity: {error}")))?;
         let allowed = (0..CpuSet::count()).filter(|cpu| own.is_set(*cpu) == Ok(true)).collect();
         let earlier = Arc::clone(shims);
         let mut shares = self.0.get_or_init(|| blocking(move || Mutex::new(recorded(&earlier)))).await.lock();

@@ -68,7 +68,9 @@ pub(super) fn adapt(spec: &mut Value, setup: &Setup<'_>) {
 fn limit_without_groups(spec: &mut Value) {
     for (kind, resource) in [("RLIMIT_DATA", "memory"), ("RLIMIT_NPROC", "pids")] {
         let limit = spec["linux"]["resources"][resource]["limit"].as_u64();
-        if let (Some(limit), Some(limits)) = (limit, spec["process"]["rlimits"].as_array_mut()) {
+        if let Some(limits) = spec["process"]["rlimits"].as_array_mut()
+            && let Some(limit) = limit
+        {
             limits.push(json!({ "type": kind, "soft": limit, "hard": limit }));
         }
     }

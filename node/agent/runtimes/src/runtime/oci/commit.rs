@@ -17,6 +17,7 @@ use sandkeeper_proto::v1;
 use tokio_util::sync::CancellationToken;
 
 use super::{Containers, FreezerLock, layer, nested_data};
+use crate::runtime::exec::ExecError;
 use crate::runtime::kept_layers::{LayerError, LayerId, Turn};
 use crate::runtime::liveness::CopyLock;
 
@@ -71,6 +72,16 @@ struct Packed {
 impl Containers {
     /// See [`crate::runtime::Tasks::run_commit`].
     pub(in crate::runtime) async fn commit(
+        &self,
+        sandbox_id: &str,
+        namespace: &str,
+        task: v1::LayerCommitTask,
+    ) -> Result<v1::TaskResult, ExecError> {
+        let committed = self.try_commit(sandbox_id, namespace, task).await;
+        committed.map_err(|why| ExecError::CanNotStart(format!("cannot copy the sandbox's files: {why}")))
+    }
+
+    async fn try_commit(
         &self,
         sandbox_id: &str,
         namespace: &str,

@@ -124,7 +124,8 @@ fn start_relay(
 
 /// Returns the file with the OCI description of a relay. Blocks.
 fn describe_relay(dir: &SandboxDir, stage: &str) -> io::Result<PathBuf> {
-    let (_describing, path) = (DESCRIBING.lock(), dir.path().join(format!("{stage}.json")));
+    let _describing = DESCRIBING.lock();
+    let path = dir.path().join(format!("{stage}.json"));
     if path.exists() {
         return Ok(path);
     }

@@ -10,12 +10,14 @@ use std::time::Duration;
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use sandkeeper_agent_base::causes::with_causes;
+use sandkeeper_agent_base::errors::SpecRefusal;
 use sandkeeper_agent_base::files::FileFault;
 use sandkeeper_agent_base::overlay::Overlay;
 use sandkeeper_agent_base::spec::{NetworkMode, SandboxSpec};
 use sandkeeper_agent_base::table::Order;
 use sandkeeper_agent_base::userns::IdMap;
 use sandkeeper_agent_images::{ImageError, Layers};
+use sandkeeper_agent_network::Attached;
 use sandkeeper_agent_shim::cgroup::{self, Group, Hierarchy};
 use sandkeeper_agent_shim::container::{ContainerSpec, Flavor};
 use sandkeeper_agent_shim::{
@@ -27,6 +29,7 @@ use serde_json::Value;
 use super::bundle::{self, Setup};
 use super::{Containers, layer, memory, nested_data};
 use crate::runtime::CreateError;
+use crate::runtime::container::init_layer::Inspection;
 use crate::runtime::container::inputs::{self, Inputs, Sources};
 use crate::runtime::container::mount_points;
 use crate::runtime::container::spec::{Parts, oci_spec};
@@ -43,7 +46,7 @@ const REPLENISH_DELAY: Duration = Duration::from_millis(30);
 /// The fewest concurrent starts that count as a burst.
 const BURST: usize = 4;
 /// The most attempts at a start that fails for a transient reason.
-const ATTEMPTS: u32 = 3;
+const MAX_ATTEMPTS: u32 = 3;
 /// The mount point of every root file system with shifted ids, each in its own mount namespace. Container root cannot
 /// enter the agent's data directory.
 const PUBLIC_ROOTFS: &str = "/run/sandkeeper-rootfs";
@@ -64,7 +67,7 @@ impl Containers {
             let Err(error) = started else { break };
             let error = self.after_failed_restore(&order.spec, error).await?;
             self.shims.undo_start(&order.spec.sandbox_id).await?;
-            if attempt == ATTEMPTS || !matches!(error, StartError::Transient(_)) {
+            if attempt == MAX_ATTEMPTS || !matches!(error, StartError::Transient(_)) {
                 return Err(error.into());
             }
         }
@@ -124,11 +127,12 @@ impl Containers {
             self.starts.acquire().await
         };
         let (spec, attached) = tokio::join!(
-            self.prepare(sandbox, &inputs, (&layers, &mounted), &first, kept),
+            self.prepare(sandbox, &inputs, &layers, &mounted, &first, kept),
             guards.attach(sandbox)
         );
-        let (mut spec, _) = (spec?, attached.map_err(StartError::Here)?);
-        guards.networks.connect(sandbox).await.map_err(StartError::Here)?;
+        let mut spec = spec?;
+        attached.map_err(StartError::here)?;
+        guards.networks.connect(sandbox).await.map_err(StartError::here)?;
         if let Some(network) = spec.network.clone().filter(|_| sandbox.saves_memory())
             && let Err(error) = blocking(move || memory::disable_multipath(&network)).await
         {
@@ -138,7 +142,9 @@ impl Containers {
         let shares_mounts =
             self.is_in_burst() && inputs.binds.is_empty() && inputs.disk.is_none() && !sandbox.build;
         let mounts = if shares_mounts { self.short_mounts.share().await } else { None };
-        if let (Some(container), Some(mounts)) = (&mut spec.container, &mounts) {
+        if let Some(container) = &mut spec.container
+            && let Some(mounts) = &mounts
+        {
             container.mount_namespace =
                 Some(format!("/proc/{}/fd/{}", std::process::id(), mounts.as_raw_fd()).into());
         }
@@ -166,7 +172,7 @@ impl Containers {
         if !sandbox.nesting() && sandbox.restore.is_none() {
             self.remember_seccomp(guards.dir(id)).await;
         }
-        start.watch(shims, id, first).map_err(StartError::Here)
+        Ok(start.watch(shims, id, first)?)
     }
 
     /// Creates all files of the container, and returns its shim's configuration.
@@ -174,7 +180,8 @@ impl Containers {
         &self,
         sandbox: &SandboxSpec,
         inputs: &Inputs,
-        (layers, mounted): (&Arc<Layers>, &[Layers]),
+        layers: &Arc<Layers>,
+        mounted: &[Layers],
         first: &Instructions,
         kept: Option<&Arc<StoredLayer>>,
     ) -> Result<ShimSpec, StartError> {
@@ -191,27 +198,8 @@ impl Containers {
             None => Box::pin(self.unpack_commits(sandbox, image, &overlay)).await?,
         };
         home::fill(sandbox, inputs, &overlay.lower, self.ids).await;
-        let ids = self.ids.of(sandbox);
-        let files = init_layer::Layers {
-            upper: overlay.upper.clone(),
-            lower: overlay.lower.clone(),
-            root: ids.host(0),
-        };
-        if sandbox.build || sandbox.saves_memory() {
-            // A build's steps bind these files, which keeps them out of the layers. A save records what the agent had written.
-            init_layer::write(dir.path(), sandbox, image, &network, None).await.map_err(StartError::Here)?;
-        }
-        if sandbox.restore.is_some() {
-            // Saved memory needs its files unchanged.
-            init_layer::write_trust(dir.path(), sandbox, image, Some(&files))
-                .await
-                .map_err(StartError::Here)?;
-        } else if !sandbox.build {
-            init_layer::write(dir.path(), sandbox, image, &network, Some(files))
-                .await
-                .map_err(StartError::Here)?;
-        }
-
+        let ids = self.ids.for_sandbox(sandbox);
+        write_init_layer(dir.path(), sandbox, inputs, &network, &overlay, ids).await?;
         let program = class_of(sandbox, &self.programs)?.clone();
         let is_shifted = ids == IdMap::Shifted;
         let groups = self.shims.hierarchy.container_groups(sandbox, self.config.processes);
@@ -256,7 +244,7 @@ impl Containers {
             offline: sandbox.build,
             stop_signal: stop_signal(sandbox, &image.config),
             log_bytes: self.config.log_bytes,
-            shown: self.affinities.assign(&self.shims, sandbox).await.map_err(StartError::Here)?,
+            shown: self.affinities.assign(&self.shims, sandbox).await?,
         };
         let mut config = self.config_json(sandbox, inputs, &container, &groups).await?;
         self.add_image_mounts(sandbox, mounted, &mut container, &mut config).await?;
@@ -266,26 +254,13 @@ impl Containers {
             variables.push(format!("{}=1", supervisor::spec::SAVE_MEMORY_VARIABLE).into());
         }
         let environment = config["process"]["env"].clone();
-        let copy = &container.supervisor;
-        let own_network = sandbox.network != NetworkMode::Host;
-        let workload_score = config["process"]["oomScoreAdj"].clone();
-        container.reports_start = supervisor::spec::add(
-            &mut config,
-            copy,
-            &self.supervisors.path(copy),
-            sandbox.no_init,
-            own_network,
-        );
-        if container.program.flavor == Flavor::Runsc {
-            // The host's kernel sees only gVisor, which gets the score of the first process.
-            config["process"]["oomScoreAdj"] = workload_score;
-        }
+        self.add_supervisor(sandbox, inputs, &mut container, &mut config);
         shown_limits::add_to(&mut config, &dir, &container);
         if sandbox.nesting() {
             self.nest(sandbox, inputs, &mut container, &mut config, &groups).await?;
         }
         if sandbox.saves_memory() {
-            Box::pin(self.prepare_memory(sandbox, inputs, &mut container, (&config, &environment), &groups))
+            Box::pin(self.prepare_memory(sandbox, inputs, &mut container, &config, &environment, &groups))
                 .await?;
         }
         let path = dir.oci_config();
@@ -297,8 +272,20 @@ impl Containers {
         .await?;
 
         container.unpacked_layers = container.overlay.lower.drain(..unpacked).collect();
+        Ok(self.shim_spec(sandbox, container, network.namespace, groups))
+    }
+
+    fn shim_spec(
+        &self,
+        sandbox: &SandboxSpec,
+        container: ContainerSpec,
+        network: Option<PathBuf>,
+        groups: Vec<Group>,
+    ) -> ShimSpec {
+        let guards = &self.shims.guards;
+        let id = &sandbox.sandbox_id;
         let marks = [(ID_VARIABLE, id.clone()), (GENERATION_VARIABLE, sandbox.generation.to_string())];
-        Ok(ShimSpec {
+        ShimSpec {
             version: VERSION,
             sandbox: sandbox.clone(),
             boot_id: guards.boot_id.clone(),
@@ -307,7 +294,7 @@ impl Containers {
             envs: BTreeMap::from(marks.map(|(name, value)| (name.to_owned(), value))).into(),
             working_dir: PathBuf::new(),
             log: guards.log(id),
-            network: network.namespace,
+            network,
             resolv_conf: None,
             namespaces: true,
             groups,
@@ -317,9 +304,28 @@ impl Containers {
             credentials: Vec::new(),
             machine: None,
             container: Some(container),
-        })
+        }
     }
 
+    /// Adds the supervisor to the descriptions of a container.
+    fn add_supervisor(
+        &self,
+        sandbox: &SandboxSpec,
+        inputs: &Inputs,
+        container: &mut ContainerSpec,
+        config: &mut Value,
+    ) {
+        let copy = &container.supervisor;
+        let own_network = sandbox.network != NetworkMode::Host;
+        let workload_score = config["process"]["oomScoreAdj"].clone();
+        let path = self.supervisors.path(copy);
+        container.reports_start =
+            supervisor::spec::add(config, copy, &path, sandbox.no_init, own_network, &inputs.as_docker);
+        if container.program.flavor == Flavor::Runsc {
+            // The host's kernel sees only gVisor, which gets the score of the first process.
+            config["process"]["oomScoreAdj"] = workload_score;
+        }
+    }
     /// Returns the root file system, and the name of the supervisor's copy.
     async fn create_directories(
         &self,
@@ -330,7 +336,7 @@ impl Containers {
         kept: Option<Arc<StoredLayer>>,
     ) -> Result<(Overlay, String), FileFault> {
         let id = &sandbox.sandbox_id;
-        let ids = self.ids.of(sandbox);
+        let ids = self.ids.for_sandbox(sandbox);
         let dir = self.shims.guards.dir(id);
         let work = self.shims.work(id);
         let log = self.shims.guards.log(id);
@@ -370,8 +376,8 @@ impl Containers {
         let may_cover = sandbox.read_only_root && inputs.disk.is_none();
         let volumes = if may_cover { image_volumes(sandbox, &image.config) } else { Vec::new() };
         let copies_up = flavor != Flavor::Runsc;
-        let (user, layout) =
-            init_layer::inspect(sandbox, image, container.overlay.lower.clone(), volumes, copies_up).await?;
+        let Inspection { user, layout } =
+            init_layer::inspect(sandbox, inputs, container.overlay.lower.clone(), volumes, copies_up).await?;
         self.check_mapped(&user)?;
         inputs::hand_over(&inputs.binds, &user, self.ids).await?;
         let mut cgroup =
@@ -386,6 +392,7 @@ impl Containers {
         let spec = oci_spec(&Parts {
             sandbox,
             image: &image.config,
+            as_docker: &inputs.as_docker,
             user: &user,
             cgroup,
             network: None,
@@ -437,8 +444,31 @@ impl Containers {
     }
 }
 
+/// Writes the container's files in `/etc` and its authorities: into its writable layer, into `dir`, or both.
+async fn write_init_layer(
+    dir: &Path,
+    sandbox: &SandboxSpec,
+    inputs: &Inputs,
+    network: &Attached,
+    overlay: &Overlay,
+    ids: IdMap,
+) -> Result<(), FileFault> {
+    let layers =
+        init_layer::Layers { upper: overlay.upper.clone(), lower: overlay.lower.clone(), root: ids.host(0) };
+    if sandbox.build || sandbox.saves_memory() {
+        // A build's steps bind these files, which keeps them out of the layers. A save records what the agent had written.
+        init_layer::write(dir, sandbox, inputs, network, None).await?;
+    }
+    if sandbox.restore.is_some() {
+        // Saved memory needs its files unchanged.
+        init_layer::write_trust(dir, sandbox, &inputs.image, Some(&layers)).await?;
+    } else if !sandbox.build {
+        init_layer::write(dir, sandbox, inputs, network, Some(layers)).await?;
+    }
+    Ok(())
+}
 /// Blocks.
-fn check_mount_points(config: &Value, container: &ContainerSpec) -> Result<(), String> {
+fn check_mount_points(config: &Value, container: &ContainerSpec) -> Result<(), SpecRefusal> {
     let Overlay { upper, lower, .. } = &container.overlay;
     let layers_of = |source: &Path| {
         let image = container.image_mounts.iter().find(|image| image.source == source);

@@ -5,12 +5,12 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 
 use sandkeeper_agent_base::apparmor;
-use sandkeeper_agent_base::files::find_program;
+use sandkeeper_agent_base::errors::HostProblem;
 use sandkeeper_agent_base::userns::{IdMap, is_rootless};
+use sandkeeper_agent_settings::{DEFAULT_CLASS, is_shim};
 use sandkeeper_agent_shim as shim;
 use sandkeeper_agent_shim::container::{Flavor, OciProgram};
-
-use crate::config::{DEFAULT_CLASS, is_shim};
+use sandkeeper_system::programs;
 
 /// What containers get on a host.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -51,7 +51,7 @@ pub fn check_containers(dir: &Path, classes: &BTreeMap<String, String>) -> Resul
     let failed = |_| String::from_utf8_lossy(&probe.stderr).trim().to_owned();
     let (ids, limits): (Option<u32>, bool) = serde_json::from_slice(&probe.stdout).map_err(failed)?;
     let ids = ids.map_or(IdMap::Identity, IdMap::Rootless);
-    find_programs(classes, ids)?;
+    find_programs(classes, ids).map_err(|problem| problem.reason)?;
     Ok(ContainerSupport::new(ids, limits))
 }
 
@@ -72,27 +72,27 @@ pub(super) fn prepare_apparmor() {
 pub(super) fn find_programs(
     classes: &BTreeMap<String, String>,
     ids: IdMap,
-) -> Result<BTreeMap<String, OciProgram>, String> {
-    let mut programs = BTreeMap::new();
+) -> Result<BTreeMap<String, OciProgram>, HostProblem> {
+    let mut by_class = BTreeMap::new();
     for (class, name) in classes {
         let advice =
             if is_shim(name) { "name a program such as runsc, not a containerd shim" } else { "install it" };
-        let path = find_program(name)
+        let path = programs::find(name)
             .ok_or_else(|| format!("runtime class {class}: {name} was not found; {advice}"))?;
         let program = identify(&path)?;
         if program.flavor == Flavor::Runsc && matches!(ids, IdMap::Rootless(_)) {
-            return Err(format!("runtime class {class}: gVisor needs an agent that runs as root"));
+            return Err(format!("runtime class {class}: gVisor needs an agent that runs as root").into());
         }
-        programs.insert(class.clone(), program);
+        by_class.insert(class.clone(), program);
     }
-    if !programs.contains_key(DEFAULT_CLASS) {
-        let path = find_program("crun").or_else(|| find_program("runc"));
+    if !by_class.contains_key(DEFAULT_CLASS) {
+        let path = programs::find("crun").or_else(|| programs::find("runc"));
         let path = path.ok_or(
             "neither crun nor runc is installed; on Debian or Ubuntu, run `sudo apt install crun uidmap`",
         )?;
-        programs.insert(DEFAULT_CLASS.to_owned(), identify(&path)?);
+        by_class.insert(DEFAULT_CLASS.to_owned(), identify(&path)?);
     }
-    Ok(programs)
+    Ok(by_class)
 }
 
 /// Asks the program for its name, because the file may be a link or a script.

@@ -1,6 +1,7 @@
 //! Plans the host directories of a container. Its launcher mounts them.
 
 use rustix::fs::StatVfsMountFlags;
+use sandkeeper_agent_base::errors::SpecRefusal;
 use sandkeeper_agent_base::host_dirs::{self, Offer};
 use sandkeeper_agent_base::spec::SandboxSpec;
 use sandkeeper_agent_base::userns::{FIRST_HOST_ID, IdMap, MAPPED_IDS};
@@ -30,7 +31,7 @@ pub(super) struct Request<'a> {
 pub(super) fn requests<'a>(
     offers: &'a [Offer],
     sandbox: &'a SandboxSpec,
-) -> Result<Vec<Request<'a>>, String> {
+) -> Result<Vec<Request<'a>>, SpecRefusal> {
     let request = |text: &'a String| {
         if sandbox.nesting() || sandbox.saves_memory() || sandbox.build {
             return Err(
@@ -49,7 +50,8 @@ pub(super) fn requests<'a>(
             .ok_or_else(|| format!("the agent offers no host directory {name} to namespace {namespace}"))?;
         Ok(Request { offer, source, subdir, path, read_only: parts.len() > 2 || !offer.dir.writable })
     };
-    sandbox.options.iter().flat_map(|options| &options.mount_hosts).map(request).collect()
+    let mounts = sandbox.options.iter().flat_map(|options| &options.mount_hosts);
+    mounts.map(request).collect::<Result<_, _>>().map_err(SpecRefusal::from)
 }
 
 impl Containers {
@@ -61,7 +63,7 @@ impl Containers {
         config: &mut Value,
     ) -> Result<(), StartError> {
         for (index, request) in
-            requests(&self.host_dirs, sandbox).map_err(StartError::Here)?.iter().enumerate()
+            requests(&self.host_dirs, sandbox).map_err(StartError::here)?.iter().enumerate()
         {
             let source = match self.ids {
                 IdMap::Shifted => format!("{PUBLIC_SOURCE}-{index}").into(),
@@ -150,7 +152,7 @@ mod tests {
         assert_eq!(read_only("writers", "data/x:/mnt"), Ok(false));
         assert_eq!(read_only("writers", "data/x:/mnt:ro"), Ok(true));
         assert_eq!(read_only("readers", "data:/mnt"), Ok(true));
-        assert!(read_only("default", "data:/mnt").unwrap_err().contains("data to namespace default"));
+        assert!(read_only("default", "data:/mnt").unwrap_err().reason.contains("data to namespace default"));
         assert!(read_only("writers", "other:/mnt").is_err());
     }
 

@@ -64,7 +64,7 @@ impl Containers {
         }
     }
 
-    /// The same for a start that continues with a layer.
+    /// The image of a kept layer, for a start that continues with it. Fails once the start is given up.
     pub(super) async fn kept_image(&self, layer: &StoredLayer) -> Result<Arc<Image>, StartError> {
         let obtained = Box::pin(self.image_of(&layer.sandbox, &layer.container));
         let image = self.shims.waiting.unless_given_up(&layer.sandbox.sandbox_id, obtained).await;
@@ -86,7 +86,7 @@ impl Containers {
         let Some(store) = self.images.for_builds().filter(|_| is_needed) else { return Ok(0) };
         let base = store.open(image).await.map_err(|error| start_error(&error))?;
         let overlay = overlay.clone();
-        let ids = self.ids.of(sandbox);
+        let ids = self.ids.for_sandbox(sandbox);
         let is_nesting = sandbox.nesting();
         let given_up = CancellationToken::new();
         let cancel_on_drop = given_up.clone().drop_guard();

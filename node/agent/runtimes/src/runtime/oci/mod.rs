@@ -35,12 +35,15 @@ use std::sync::{Arc, OnceLock};
 use nix::sys::resource::{Resource, getrlimit};
 use oci_spec::runtime::LinuxSeccomp;
 use parking_lot::Mutex;
+use sandkeeper_agent_base::errors::SpecRefusal;
 use sandkeeper_agent_base::host_dirs::{self, HostDir, Offer};
 use sandkeeper_agent_base::spec::{NetworkMode, SandboxSpec};
 use sandkeeper_agent_base::userns::{IdMap, is_rootless};
 use sandkeeper_agent_images::{Images, Slots};
+use sandkeeper_agent_settings::{AgentConfig, OciConfig, credential_paths};
 use sandkeeper_agent_shim::container::{Flavor, OciProgram, check_host};
 use sandkeeper_async::blocking;
+use sandkeeper_vocabulary::capabilities::RESIZE;
 use tokio::sync::Semaphore;
 
 pub(super) use self::connect::{connect, dial_loopback};
@@ -48,14 +51,13 @@ pub(super) use self::freezer_lock::FreezerLock;
 pub use self::host::{ContainerSupport, check_containers};
 pub use self::memory::{CRIU_ADVICE, check_criu};
 pub use self::runner::RunnersSpec;
-pub use self::runner::{Clock, Delay, Measured, Outputs, Runner, Runners};
+pub use self::runner::{Clock, Completed, Delay, Measured, Outputs, Runner, Runners, Sink};
 use super::RuntimeFault;
 use super::child_workload::Shims;
 use super::container::cgroup_lock::CgroupLock;
 use super::container::spec::Host;
 use super::container::supervisor::program::Copies;
 use super::container::{class_of, seccomp};
-use crate::config::{AgentConfig, OciConfig};
 
 /// The most containers that are set up at once, for each CPU. More would only contend for the kernel's locks.
 const STARTS_PER_CPU: usize = 8;
@@ -112,14 +114,14 @@ impl Containers {
             return Err(RuntimeFault::Containers(reason.to_owned()));
         }
         let offered = config.host_dirs.clone();
-        let private = [vec![guards.data_dir.clone()], agent.tls.paths()].concat();
+        let private = [vec![guards.data_dir.clone()], credential_paths(&agent.tls)].concat();
         let host_dirs = blocking(move || host_dirs::check(&offered, ids, &private))
             .await
-            .map_err(RuntimeFault::Containers)?;
+            .map_err(|problem| RuntimeFault::Containers(problem.reason))?;
         let classes = config.classes.clone();
         let found = Arc::clone(&shims);
         let checked = blocking(move || {
-            let programs = host::find_programs(&classes, ids)?;
+            let programs = host::find_programs(&classes, ids).map_err(|problem| problem.reason)?;
             check_host(&found.guards.data_dir).map_err(|error| error.to_string())?;
             host::prepare_apparmor();
             Ok((programs, Host::find(), found.hierarchy.own_group(), CgroupLock::find(&found.hierarchy)))
@@ -134,11 +136,8 @@ impl Containers {
                  not start. These need root, or cgroup v2 with delegation."
             );
         }
-        let saver = if config.allow_save_memory {
-            Some(memory::Saver::open(&shims, ids).await.map_err(RuntimeFault::Containers)?)
-        } else {
-            None
-        };
+        let saver =
+            if config.allow_save_memory { Some(memory::Saver::open(&shims, ids).await?) } else { None };
         let images = Images::local(&guards.data_dir, config.images.clone(), ids, agent.volumes.disk_reserve);
         images.sweep().await?;
         let data_dir = guards.data_dir.clone();
@@ -173,7 +172,7 @@ impl Containers {
 
     /// See [`super::Resources::features`].
     pub(super) fn features(&self) -> Vec<String> {
-        let resize = self.own_group.is_some().then(|| super::RESIZE.to_owned());
+        let resize = self.own_group.is_some().then(|| RESIZE.to_owned());
         resize.into_iter().chain(self.saver.iter().flat_map(memory::Saver::features)).collect()
     }
 
@@ -183,7 +182,7 @@ impl Containers {
     }
 
     /// Rejects a sandbox of an unknown runtime class, or one with an option that this agent cannot enforce.
-    pub(super) fn admit(&self, spec: &SandboxSpec) -> Result<(), String> {
+    pub(super) fn admit(&self, spec: &SandboxSpec) -> Result<(), SpecRefusal> {
         class_of(spec, &self.programs)?;
         host_mounts::requests(&self.host_dirs, spec)?;
         if spec.saves_memory() {

@@ -49,7 +49,7 @@ impl Containers {
         sandbox: &SandboxSpec,
         overlay: &Overlay,
     ) -> Result<(), StartError> {
-        let ids = self.ids.of(sandbox);
+        let ids = self.ids.for_sandbox(sandbox);
         let overlay = overlay.clone();
         let is_on_disk = !overlay.volatile;
         let store = self.images.for_builds();

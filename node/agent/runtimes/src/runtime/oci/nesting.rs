@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
+use sandkeeper_agent_base::errors::SpecRefusal;
 use sandkeeper_agent_base::spec::{NetworkMode, SandboxSpec};
 use sandkeeper_agent_base::userns::IdMap;
 use sandkeeper_agent_shim::cgroup::{self, Group, Hierarchy, NESTED};
@@ -28,7 +29,7 @@ const CAPABILITIES: &str = "AUDIT_CONTROL AUDIT_READ AUDIT_WRITE BLOCK_SUSPEND B
 
 impl Containers {
     /// Rejects a nesting sandbox that this agent cannot confine.
-    pub(super) fn admit_nesting(&self, sandbox: &SandboxSpec) -> Result<(), String> {
+    pub(super) fn admit_nesting(&self, sandbox: &SandboxSpec) -> Result<(), SpecRefusal> {
         let reason = if !self.config.allow_nesting {
             "nesting needs an agent that was started with --allow-nesting"
         } else if sandbox.network == NetworkMode::Host {
@@ -38,7 +39,7 @@ impl Containers {
         } else {
             return Ok(());
         };
-        Err(reason.to_owned())
+        Err(reason.into())
     }
 
     /// Turns the complete descriptions of an ordinary container into those of a nesting one.
@@ -50,7 +51,7 @@ impl Containers {
         config: &mut Value,
         groups: &[Group],
     ) -> Result<(), StartError> {
-        let ids = self.ids.of(sandbox);
+        let ids = self.ids.for_sandbox(sandbox);
         let work = self.shims.work(&sandbox.sandbox_id);
         self.create_nested_data(sandbox, &container.overlay).await?;
         let host_has = blocking(|| Nesting::DEVICES.map(|(path, _)| Path::new(path).exists())).await;
@@ -76,7 +77,9 @@ impl Containers {
             idmapped: idmapped && inputs.binds.iter().any(|volume| volume.source == path(&mount["source"])),
         });
         let own = self.own_group.as_ref().map(|own| own.join(&sandbox.sandbox_id));
-        if let (Hierarchy::V1(_), Some(own)) = (&self.shims.hierarchy, &own) {
+        if matches!(self.shims.hierarchy, Hierarchy::V1(_))
+            && let Some(own) = &own
+        {
             // Container engines expect every controller.
             container.other_groups = cgroup::in_every_hierarchy(own);
         }

@@ -31,10 +31,7 @@ impl Containers {
             spec.groups = groups;
             dir.write_spec(&spec).map_err(|fault| fault.source)
         });
-        resized.await.map_err(|error| RuntimeFault::Processes {
-            sandbox_id: sandbox.sandbox_id.clone(),
-            what: error.to_string(),
-        })
+        resized.await.map_err(|error| RuntimeFault::processes(&sandbox.sandbox_id, &error))
     }
 }
 
@@ -59,7 +56,11 @@ fn write_all(mut settings: Vec<(PathBuf, &str)>) -> io::Result<()> {
     loop {
         let before = settings.len();
         let mut result = Ok(());
-        settings.retain(|(path, value)| fs::write(path, value).map_err(|error| result = Err(error)).is_err());
+        settings.retain(|(path, value)| {
+            let Err(error) = fs::write(path, value) else { return false };
+            result = Err(error);
+            true
+        });
         if settings.is_empty() || settings.len() == before {
             return result;
         }

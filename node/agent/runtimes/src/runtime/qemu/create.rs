@@ -9,6 +9,7 @@ use sandkeeper_agent_base::files::FileFault;
 use sandkeeper_agent_base::spec::{SandboxSpec, VolumeKind};
 use sandkeeper_agent_base::table::Order;
 use sandkeeper_agent_images::Image;
+use sandkeeper_agent_network::TAP;
 use sandkeeper_agent_shim::{
     GENERATION_VARIABLE, ID_VARIABLE, Instructions, ShimSpec, VERSION, VolumeMounts,
 };
@@ -23,7 +24,6 @@ use crate::runtime::child_workload::vm_record;
 use crate::runtime::shim_client::{self, Start, create_empty_dir};
 use crate::runtime::volumes::{self, RawDisk, VmVolumes};
 use crate::runtime::{CreateError, images};
-use sandkeeper_agent_network::TAP;
 
 /// The link to the root image, in the sandbox's directory.
 const ROOT_IMAGE: &str = "root.img";
@@ -35,7 +35,7 @@ const HOST_OPEN_FILES: u64 = 16_384;
 pub(super) async fn create(runtime: &QemuRuntime, order: Order) -> Result<(), CreateError> {
     let shims = &runtime.shims;
     let id = &order.spec.sandbox_id;
-    let kind = runtime.host.kind(order.spec.restore.as_ref()).map_err(CreateError::Here)?;
+    let kind = runtime.host.kind(order.spec.restore.as_ref())?;
     let instructions = shims.guards.first_instructions(&order).await?;
     let mut pinned = None;
     let (error, record) = loop {
@@ -104,12 +104,13 @@ async fn start(
     // The network is set up during the downloads. Neither is interrupted by the other's failure.
     let network = async {
         let attached = shims.guards.attach(sandbox).await?;
-        shims.guards.networks.connect(sandbox).await?;
-        Ok::<_, String>((attached.namespace, shims.guards.networks.add_tap(sandbox, uid).await?))
+        shims.guards.networks.connect(sandbox).await.map_err(CreateError::here)?;
+        let guest = shims.guards.networks.add_tap(sandbox, uid).await.map_err(CreateError::here)?;
+        Ok::<_, CreateError>((attached.namespace, guest))
     };
     let (inputs, network) = tokio::join!(Box::pin(obtain(runtime, sandbox, pinned)), network);
     let Inputs { image, volumes, files, manifest } = inputs?;
-    let (namespace, network) = network.map_err(CreateError::Here)?;
+    let (namespace, network) = network?;
 
     let tap = network.as_ref().map(|network| Tap { name: TAP.to_owned(), mac: network.mac });
     let trust = if sandbox.authority.is_some() {
@@ -119,8 +120,7 @@ async fn start(
     } else {
         None
     };
-    let mut guest =
-        guest::spec(sandbox, &image.config, network, trust, &runtime.config).map_err(CreateError::Start)?;
+    let mut guest = guest::spec(sandbox, &image.config, network, trust, &runtime.config)?;
     guest.disk_image = sandbox.volume(VolumeKind::Disk).map(|_| image.name.to_string());
     let dir = shims.guards.dir(id).path().to_owned();
     let spec = runner::Spec {
@@ -141,13 +141,13 @@ async fn start(
     // A download may take longer than the lease lasts.
     shims.guards.check_again(&first)?;
     let starting = Arc::clone(shims);
-    let of = Arc::clone(sandbox);
+    let described = Arc::clone(sandbox);
     let machine = kind.feature.clone();
-    let spec = blocking(move || shim_spec(&starting, &of, volumes, namespace, machine)).await;
+    let spec = blocking(move || shim_spec(&starting, &described, volumes, namespace, machine)).await;
     // The shim's workload is the runner, so its failure is never the sandbox's fault.
-    let mut start = shims.start(spec).await.map_err(|error| CreateError::Here(error.to_string()))?;
+    let mut start = shims.start(spec).await.map_err(CreateError::here)?;
     until_started(runtime, sandbox, &mut start).await?;
-    Ok(start.watch(shims, id, first).map_err(CreateError::Here)?)
+    Ok(start.watch(shims, id, first).map_err(CreateError::here)?)
 }
 
 /// What a machine is made from.
@@ -186,6 +186,7 @@ async fn obtain(
             Some(pinned) => images::ensure_pinned(&shims.waiting, store, sandbox, "the disk", pinned).await?,
             None => images::ensure(&shims.waiting, store, sandbox, sandbox.stored_image()).await?,
         };
+        // The manifest of a machine that can be saved names its image by digest, because the tag may move.
         if sandbox.volume(VolumeKind::Machine).is_some() {
             image = images::pin(store, &image).await?;
         }

@@ -3,18 +3,19 @@
 use std::collections::BTreeMap;
 
 use oci_spec::image::ImageConfiguration;
+use sandkeeper_agent_base::errors::SpecRefusal;
 use sandkeeper_agent_base::spec::{SandboxSpec, VolumeKind};
+use sandkeeper_agent_network::GuestNetwork;
+use sandkeeper_agent_settings::QemuConfig;
 use sandkeeper_supervisor::PAUSE;
 use sandkeeper_supervisor::trust::Trust;
 use sandkeeper_vm::protocol::{Identity, Network, Spec, Volume};
 
-use crate::config::QemuConfig;
 use crate::runtime::images;
-use sandkeeper_agent_network::GuestNetwork;
 
 /// The RAM of a sandbox that has no memory limit.
 const DEFAULT_RAM_BYTES: u64 = 512 << 20;
-/// The least RAM with which the kernel and the supervisor leave room for a workload.
+/// The least RAM with which the kernel and the supervisor leave enough for a workload.
 pub(super) const MIN_RAM_BYTES: u64 = 128 << 20;
 
 pub(super) fn ram_bytes(sandbox: &SandboxSpec) -> u64 {
@@ -52,7 +53,7 @@ pub(super) fn spec(
     network: Option<GuestNetwork>,
     trust: Option<Trust>,
     config: &QemuConfig,
-) -> Result<Spec, String> {
+) -> Result<Spec, SpecRefusal> {
     let command = images::command_line(sandbox, image)?;
     // The guest sets the variables of `trust` itself. One that an older version saved lacks the files that they name.
     let variables = images::environment(&SandboxSpec { authority: None, ..sandbox.clone() }, image, None);

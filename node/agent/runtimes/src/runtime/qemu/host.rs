@@ -3,17 +3,21 @@
 use std::collections::BTreeSet;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
-use std::{env, fs, io};
+use std::{fs, io};
 
 use sandkeeper_agent_base::causes::with_causes;
+use sandkeeper_agent_base::errors::HostProblem;
 use sandkeeper_agent_base::files::{self, Durability, FileFault};
 use sandkeeper_agent_base::spec::SavedMemory;
 use sandkeeper_agent_base::userns::FIRST_HOST_ID;
 use sandkeeper_agent_images as images;
+use sandkeeper_agent_settings::QemuConfig;
+use sandkeeper_system::programs;
 use sandkeeper_vm::boot::{self, Kernel};
 use sandkeeper_vm::qemu::{Machine, Qemu};
+use sandkeeper_vocabulary::capabilities::MACHINE_PREFIX;
 
-use crate::config::QemuConfig;
+use crate::runtime::CreateError;
 
 /// The user ids of virtual machines. Distributions assign none of them, and those of containers follow.
 const USER_IDS: std::ops::Range<u32> = 1_900_000_000..FIRST_HOST_ID;
@@ -58,7 +62,7 @@ impl Host {
         program: &Path,
         cache: &Path,
         builder: &str,
-    ) -> Result<Self, String> {
+    ) -> Result<Self, HostProblem> {
         files::create_private_directory(cache).map_err(|fault| with_causes(&fault))?;
         let text = |error: io::Error| error.to_string();
         let kernel = Kernel::find(config.kernel.as_deref()).map_err(text)?;
@@ -76,7 +80,7 @@ impl Host {
             );
         }
         let kind = |machine: Machine| Kind {
-            feature: format!("machine={}/{builder}", machine.description()),
+            feature: format!("{MACHINE_PREFIX}{}/{builder}", machine.description()),
             machine,
         };
         tracing::info!(machine = machine.description(), kernel = kernel.release(), "found QEMU");
@@ -89,12 +93,15 @@ impl Host {
         })
     }
 
-    /// The kind of machine for a boot, or for restoring `saved`. `Err`: the reason, for users.
-    pub(super) fn kind(&self, saved: Option<&SavedMemory>) -> Result<&Kind, String> {
+    /// The kind of machine for a boot, or for restoring `saved`.
+    pub(super) fn kind(&self, saved: Option<&SavedMemory>) -> Result<&Kind, CreateError> {
         let Some(SavedMemory { machine: needed, .. }) = saved else { return Ok(&self.booted) };
         let found = self.restored.iter().find(|kind| kind.feature == *needed);
         found.ok_or_else(|| {
-            format!("the saved memory needs {needed}, but this agent has {}", self.booted.feature)
+            CreateError::Here(format!(
+                "the saved memory needs {needed}, but this agent has {}",
+                self.booted.feature
+            ))
         })
     }
 }
@@ -125,8 +132,8 @@ pub fn missing_for_qemu(config: &QemuConfig, containerd_problem: Option<String>)
     Some(message)
 }
 
-/// Whether the agent's images are in containerd. Its first start decides that for good: it uses a containerd that it is
-/// told about or finds, unless its own store already has images. Blocks.
+/// Whether the agent's images are in containerd. Its first start decides that for good: it uses a containerd that is
+/// configured or found, unless its own store already has images. Blocks.
 pub(super) fn uses_containerd(config: &QemuConfig, data_dir: &Path) -> Result<bool, FileFault> {
     let socket = &config.containerd_address;
     let marker = data_dir.join("own-images");
@@ -143,12 +150,9 @@ pub(super) fn uses_containerd(config: &QemuConfig, data_dir: &Path) -> Result<bo
 }
 
 fn is_installed(tool: &str) -> bool {
-    let mut path = env::var_os("PATH").unwrap_or_default();
-    if !nix::unistd::geteuid().is_root() {
-        // The agent will run with root's search path.
-        path.push(":/usr/sbin:/sbin");
-    }
-    env::split_paths(&path).any(|dir| dir.join(tool).is_file())
+    // The agent will run with root's search path.
+    let further_dirs: &[&str] = if nix::unistd::geteuid().is_root() { &[] } else { &programs::ROOT_DIRS };
+    programs::candidates(tool, further_dirs).next().is_some()
 }
 
 /// A user id that no process has. It is random, so the agents of one host need no coordination. Blocks.
@@ -169,7 +173,8 @@ mod tests {
 
     #[test]
     fn the_first_start_decides_where_the_images_are() {
-        let config = QemuConfig { containerd_address: "/given/socket".into(), ..QemuConfig::default() };
+        let mut config = QemuConfig::default();
+        config.containerd_address = "/given/socket".into();
         for (entries, expected) in
             [(&["vm"][..], true), (&["images/names/a"], false), (&["root-images", "images/names/a"], true)]
         {
@@ -185,11 +190,9 @@ mod tests {
 
     #[test]
     fn everything_that_is_missing_is_named_at_once() {
-        let config = QemuConfig {
-            qemu: Some("/nonexistent/qemu".into()),
-            kernel: Some("/nonexistent/vmlinuz-1".into()),
-            ..QemuConfig::default()
-        };
+        let mut config = QemuConfig::default();
+        config.qemu = Some("/nonexistent/qemu".into());
+        config.kernel = Some("/nonexistent/vmlinuz-1".into());
         let message = missing_for_qemu(&config, Some("no containerd".to_owned())).unwrap();
         let install = "sudo apt install containerd qemu-system-x86";
         for expected in ["- no containerd\n", "/nonexistent/qemu", "/nonexistent/vmlinuz-1", install] {

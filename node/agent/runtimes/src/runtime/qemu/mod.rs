@@ -21,12 +21,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use sandkeeper_agent_base::errors::SpecRefusal;
 use sandkeeper_agent_base::files::{self, FileFault};
 use sandkeeper_agent_base::logs::Clock;
 use sandkeeper_agent_base::spec::{NetworkMode, SandboxSpec, VolumeKind};
 use sandkeeper_agent_base::table::Order;
 use sandkeeper_agent_base::userns::IdMap;
 use sandkeeper_agent_images::{Images, RootImages};
+use sandkeeper_agent_settings::{AgentConfig, QEMU_CLASS, QemuConfig};
 use sandkeeper_agent_shim::cgroup::Hierarchy;
 use sandkeeper_async::blocking;
 use sandkeeper_proto::v1::SandboxStats;
@@ -42,10 +44,9 @@ use super::exec::ExecError;
 use super::shim_client::{self, Guards, Swept};
 use super::supervisor::{Channel, OomKills, cannot_reach};
 use super::{
-    CreateError, Exited, Footprint, Lifecycle, Measurement, Recovered, Resources, RuntimeFault,
+    CreateError, Exited, Footprint, Lifecycle, LogError, Measurement, Recovered, Resources, RuntimeFault,
     SandboxVolumes, Suspension, Tasks, images, stats,
 };
-use crate::config::{AgentConfig, QEMU_CLASS, QemuConfig};
 use crate::duplex::Duplex;
 
 /// How long a guest with volumes has to write its changes before it is asked to stop.
@@ -76,7 +77,8 @@ impl QemuRuntime {
         if !shims.namespaces {
             return Err(RuntimeFault::VirtualMachines("the qemu runtime needs namespaces".to_owned()));
         }
-        shims.guards.networks.check_virtual_machines().map_err(RuntimeFault::VirtualMachines)?;
+        let checked = shims.guards.networks.check_virtual_machines();
+        checked.map_err(|error| RuntimeFault::VirtualMachines(error.to_string()))?;
         let settings = config.clone();
         let data_dir = shims.guards.data_dir.clone();
         let ids = IdMap::Identity;
@@ -99,9 +101,10 @@ impl QemuRuntime {
         let program = shims.guards.program().to_owned();
         let cache = shims.guards.data_dir.join("vm");
         let host = blocking(move || Host::prepare(&settings, &program, &cache, &builder)).await;
-        let host = Arc::new(host.map_err(RuntimeFault::VirtualMachines)?);
+        let host = Arc::new(host.map_err(|problem| RuntimeFault::VirtualMachines(problem.reason))?);
 
         let shims = shims.begin();
+        // The volumes belong to `shims`, so a strong reference in their hook would be a cycle.
         let weak = Arc::downgrade(&shims);
         shims.volumes.on_checkpoint(move |sandbox_id| {
             let client = weak.upgrade().map(|shims| runner(&shims, &sandbox_id));
@@ -158,29 +161,23 @@ async fn sync(client: &Client, sandbox_id: &str) {
     }
 }
 
-fn fault(sandbox_id: &str, error: &client::Error) -> RuntimeFault {
-    RuntimeFault::Processes { sandbox_id: sandbox_id.to_owned(), what: error.to_string() }
-}
-
 /// Rejects what no virtual machine can do.
-fn admit(spec: &SandboxSpec) -> Result<(), String> {
+fn admit(spec: &SandboxSpec) -> Result<(), SpecRefusal> {
     if spec.image.is_empty() {
-        return Err("the qemu runtime requires an image; set --image".to_owned());
+        return Err("the qemu runtime requires an image; set --image".into());
     }
     if let Some(class) = spec.labels.get(RUNTIME_CLASS).filter(|class| *class != QEMU_CLASS) {
-        return Err(format!("this agent has no runtime class {class:?} (available: {QEMU_CLASS})"));
+        return Err(format!("this agent has no runtime class {class:?} (available: {QEMU_CLASS})").into());
     }
     if spec.network == NetworkMode::Host {
-        return Err(
-            "a virtual machine cannot share the host's network; use --network bridge or none".to_owned()
-        );
+        return Err("a virtual machine cannot share the host's network; use --network bridge or none".into());
     }
     if guest::ram_bytes(spec) < guest::MIN_RAM_BYTES {
         let least = guest::MIN_RAM_BYTES >> 20;
-        return Err(format!("a virtual machine needs at least {least} MiB of memory; raise --memory"));
+        return Err(format!("a virtual machine needs at least {least} MiB of memory; raise --memory").into());
     }
     if spec.restore.is_some() && spec.volume(VolumeKind::Machine).is_none() {
-        return Err("saved memory cannot be restored without a machine volume".to_owned());
+        return Err("saved memory cannot be restored without a machine volume".into());
     }
     super::validate_command(spec)
 }
@@ -206,7 +203,7 @@ impl Resources for QemuRuntime {
 
 #[async_trait]
 impl Lifecycle for QemuRuntime {
-    fn admit(&self, spec: &SandboxSpec) -> Result<(), String> {
+    fn admit(&self, spec: &SandboxSpec) -> Result<(), SpecRefusal> {
         admit(spec)?;
         self.shims.volumes.admit_vm(spec)
     }
@@ -222,7 +219,7 @@ impl Lifecycle for QemuRuntime {
     async fn create(&self, order: Order) -> Result<(), CreateError> {
         let id = order.spec.sandbox_id.clone();
         let _entry = self.shims.waiting.enter(&order.spec);
-        self.shims.guards.claims.while_made(&id, Box::pin(create::create(self, order))).await
+        self.shims.guards.claims.during_create(&id, Box::pin(create::create(self, order))).await
     }
 
     fn give_up(&self, sandbox_id: &str) {
@@ -275,7 +272,7 @@ impl Suspension for QemuRuntime {
         let change = async {
             match if frozen { client.pause().await } else { client.resume().await } {
                 Err(client::Error::Gone) if !frozen => Ok(()),
-                changed => changed.map_err(|error| fault(sandbox_id, &error)),
+                changed => changed.map_err(|error| RuntimeFault::processes(sandbox_id, &error)),
             }
         };
         self.shims.guards.set_frozen(sandbox_id, frozen, change).await
@@ -291,7 +288,11 @@ impl Suspension for QemuRuntime {
         })
         .await?;
         // The key reaches the leader with the exit, from the runner's record.
-        runner(&self.shims, sandbox_id).save().await.map(drop).map_err(|error| fault(sandbox_id, &error))
+        runner(&self.shims, sandbox_id)
+            .save()
+            .await
+            .map(drop)
+            .map_err(|error| RuntimeFault::processes(sandbox_id, &error))
     }
 }
 
@@ -323,7 +324,7 @@ impl Tasks for QemuRuntime {
         }
     }
 
-    fn log(&self, sandbox_id: &str) -> Result<PathBuf, String> {
+    fn log(&self, sandbox_id: &str) -> Result<PathBuf, LogError> {
         Ok(self.shims.guards.log(sandbox_id))
     }
 
@@ -385,7 +386,7 @@ mod tests {
             (SandboxSpec { memory_bytes: 127 << 20, ..valid.clone() }, "at least 128 MiB"),
             (SandboxSpec { working_dir: "relative".into(), ..valid.clone() }, "absolute"),
         ] {
-            let reason = admit(&spec).unwrap_err();
+            let reason = admit(&spec).unwrap_err().reason;
             assert!(reason.contains(expected), "{reason}");
         }
     }

@@ -45,7 +45,7 @@ impl Claims {
     }
 
     /// Claims the id during a create. The claim stays, unless the create leaves nothing behind.
-    pub(in crate::runtime) async fn while_made(
+    pub(in crate::runtime) async fn during_create(
         &self,
         id: &str,
         create: impl Future<Output = Result<(), CreateError>>,
@@ -65,7 +65,7 @@ impl Claims {
     }
 
     /// Claims this id for cleanup, unless a sandbox has it.
-    pub(in crate::runtime) fn left_over<'a>(&'a self, id: &'a str) -> Option<LeftOver<'a>> {
+    pub(in crate::runtime) fn try_claim_leftovers<'a>(&'a self, id: &'a str) -> Option<LeftOver<'a>> {
         let mut ids = self.ids();
         if ids.contains_key(id) {
             return None;
@@ -93,13 +93,13 @@ mod tests {
     async fn a_sandbox_waits_for_the_janitor_but_not_the_reverse() {
         let claims = Claims::default();
         claims.take("a").await;
-        assert!(claims.left_over("a").is_none());
+        assert!(claims.try_claim_leftovers("a").is_none());
         claims.release("a");
-        let left_over = claims.left_over("a").unwrap();
+        let left_over = claims.try_claim_leftovers("a").unwrap();
         let mut taken = Box::pin(claims.take("a"));
         assert!(futures::poll!(&mut taken).is_pending());
         drop(left_over);
         taken.await;
-        assert!(claims.left_over("a").is_none());
+        assert!(claims.try_claim_leftovers("a").is_none());
     }
 }

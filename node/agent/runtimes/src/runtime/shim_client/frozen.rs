@@ -24,10 +24,7 @@ impl Guards {
                 change.await?;
                 Ok(blocking(move || dir.mark_frozen(false)).await?)
             }
-            (None, true) => Err(RuntimeFault::Processes {
-                sandbox_id: sandbox_id.to_owned(),
-                what: "it has exited".to_owned(),
-            }),
+            (None, true) => Err(RuntimeFault::processes(sandbox_id, "it has exited")),
             (None, false) => Ok(()),
         }
     }

@@ -21,11 +21,11 @@ use super::{Exited, Guarded, Guards, RuntimeFault};
 use crate::runtime::liveness::Liveness;
 
 /// The delay before a failed step after a sandbox's exit is retried.
-const LOOK_AGAIN: Duration = Duration::from_secs(5);
+const RETRY_DELAY: Duration = Duration::from_secs(5);
 
 /// How many times to poll for a running guard's `shim.json`, which is the first file that it writes.
-const LOOKS: u32 = 200;
-const PAUSE: Duration = Duration::from_millis(10);
+const MAX_POLLS: u32 = 200;
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// A guard that is running, or has just exited.
 #[derive(Debug)]
@@ -94,8 +94,7 @@ impl GuardHandle {
         if self.process.pid > 0 {
             return Ok(());
         }
-        let what = "no guard is running".to_owned();
-        Err(RuntimeFault::Processes { sandbox_id: self.sandbox_id.clone(), what })
+        Err(RuntimeFault::processes(&self.sandbox_id, "no guard is running"))
     }
 
     /// The guard's process.
@@ -121,12 +120,17 @@ impl GuardHandle {
     }
 }
 
-/// Finds a guard that predates this agent process, and opens the read end of its `alive` FIFO. `None`: no guard is
-/// running. Blocks.
+/// A guard that was found running.
+pub(in crate::runtime) struct LiveGuard {
+    /// The read end of its `alive` FIFO, which ends when the guard exits.
+    pub(in crate::runtime) alive: File,
+    pub(in crate::runtime) process: ShimProcess,
+}
+/// Finds a guard that predates this agent process. `None`: no guard is running. Blocks.
 pub(in crate::runtime) fn live_guard(
     sandbox_id: &str,
     dir: &SandboxDir,
-) -> Result<Option<(File, ShimProcess)>, RuntimeFault> {
+) -> Result<Option<LiveGuard>, RuntimeFault> {
     let path = dir.alive();
     let mut alive = match open_alive(dir) {
         Ok(alive) => alive,
@@ -138,18 +142,17 @@ pub(in crate::runtime) fn live_guard(
         // A guard writes this record last, so the sandbox has exited even if the guard is still there.
         return Ok(None);
     }
-    for _ in 0..LOOKS {
+    for _ in 0..MAX_POLLS {
         if !has_writer(&mut alive).map_err(FileFault::of("read", &path))? {
             return Ok(None);
         }
         let path = dir.path().join("shim.json");
         if let Some(process) = dir.read_process().map_err(FileFault::of("read", &path))? {
-            return Ok(Some((alive, process)));
+            return Ok(Some(LiveGuard { alive, process }));
         }
-        std::thread::sleep(PAUSE);
+        std::thread::sleep(POLL_INTERVAL);
     }
-    let what = "the guard is running, but has not recorded its process id".to_owned();
-    Err(RuntimeFault::Processes { sandbox_id: sandbox_id.to_owned(), what })
+    Err(RuntimeFault::processes(sandbox_id, "the guard is running, but has not recorded its process id"))
 }
 
 /// Opens the read end of a sandbox's `alive` FIFO without waiting for a writer.
@@ -238,10 +241,10 @@ async fn watch_until_released<G: Guarded>(
         () = guards.released.cancelled() => return,
         exit = async {
             gone.await;
-            let exit = how_it_surely_ended(&shared, &id).await;
+            let exit = retry_how_it_ended(&shared, &id).await;
             if exit.is_some() {
-                surely_disconnect(guards, &id).await;
-                surely_release_volumes(&*shared, &id).await;
+                retry_disconnect(guards, &id).await;
+                retry_release_volumes(&*shared, &id).await;
             }
             exit
         } => exit,
@@ -275,34 +278,34 @@ async fn wait_for_end(mut alive: pipe::Receiver) {
 }
 
 /// Retries until the outcome is known, because an exit must never be reported early.
-async fn how_it_surely_ended<G: Guarded>(shared: &Arc<G>, sandbox_id: &str) -> Option<Ended> {
+async fn retry_how_it_ended<G: Guarded>(shared: &Arc<G>, sandbox_id: &str) -> Option<Ended> {
     loop {
         match shared.how_it_ended(sandbox_id).await {
             Ok(exit) => return exit,
             Err(fault) => {
                 let fault = fault.with_causes();
                 tracing::error!(sandbox_id, fault, "cannot determine whether a sandbox has exited; retrying");
-                tokio::time::sleep(LOOK_AGAIN).await;
+                tokio::time::sleep(RETRY_DELAY).await;
             }
         }
     }
 }
 
 /// Removes the network before the exit is reported, because the leader may then reassign the sandbox's ports.
-async fn surely_disconnect(guards: &Guards, sandbox_id: &str) {
+async fn retry_disconnect(guards: &Guards, sandbox_id: &str) {
     while let Err(fault) = guards.networks.detach(sandbox_id).await {
         let fault = with_causes(&fault);
         tracing::error!(sandbox_id, fault, "cannot remove the network of an exited sandbox; retrying");
-        tokio::time::sleep(LOOK_AGAIN).await;
+        tokio::time::sleep(RETRY_DELAY).await;
     }
 }
 
 /// Releases the volumes before the exit is reported, because the leader may then attach them to another sandbox.
-async fn surely_release_volumes(shared: &impl Guarded, sandbox_id: &str) {
+async fn retry_release_volumes(shared: &impl Guarded, sandbox_id: &str) {
     while let Err(fault) = shared.release_volumes(sandbox_id).await {
         let fault = fault.with_causes();
         tracing::error!(sandbox_id, fault, "cannot release the volumes of an exited sandbox; retrying");
-        tokio::time::sleep(LOOK_AGAIN).await;
+        tokio::time::sleep(RETRY_DELAY).await;
     }
 }
 

@@ -63,7 +63,8 @@ pub(in crate::runtime) async fn sweep<G: Guarded>(shared: &Arc<G>) -> Result<Swe
     let mut swept = Swept::default();
     let first = shared.traces().await?;
     let claims = &shared.guards().claims;
-    let left_over: Vec<_> = first.keys().filter_map(|id| Some((id, claims.left_over(id)?))).collect();
+    let left_over: Vec<_> =
+        first.keys().filter_map(|id| Some((id, claims.try_claim_leftovers(id)?))).collect();
     if left_over.is_empty() {
         return Ok(swept);
     }

@@ -41,14 +41,16 @@ use tokio_util::task::TaskTracker;
 use self::claims::Claims;
 pub(super) use self::directories::{create_empty_dir, make_fifo, names, prepare, remove_sandbox_dir};
 pub use self::handle::describe;
-pub(super) use self::handle::{GuardHandle, instructions, live_guard, recorded_end, resume, watch_orphan};
+pub(super) use self::handle::{
+    GuardHandle, LiveGuard, instructions, live_guard, recorded_end, resume, watch_orphan,
+};
 pub use self::janitor::Swept;
 pub(super) use self::janitor::{Traces, note, sweep};
-pub(super) use self::start::Start;
+pub(super) use self::start::{GuardError, Start};
 use super::liveness::Liveness;
 use super::{CreateError, Exited, Recovered, RuntimeFault};
-use crate::config::{AgentConfig, RuntimeConfig};
 use sandkeeper_agent_network::{Attached, Networks};
+use sandkeeper_agent_settings::{AgentConfig, RuntimeConfig};
 use sandkeeper_agent_shared_shim::{self as shared_shim, SharedShim};
 
 /// How long a start or a lease change waits for acknowledgements to be written. That normally takes milliseconds.
@@ -144,8 +146,8 @@ impl Guards {
                 RuntimeConfig::Oci(ref oci) => networks.for_containers(IdMap::new(oci.userns)),
                 _ => networks.with_ids(IdMap::new(userns)),
             },
-            task_shim: SharedShim::open(shared_shim::TASKS, &program, &data_dir).await?.0,
-            job_shim: SharedShim::open(shared_shim::JOBS, &program, &data_dir).await?.0,
+            task_shim: SharedShim::discover(shared_shim::TASKS, &program, &data_dir).await?.shim,
+            job_shim: SharedShim::discover(shared_shim::JOBS, &program, &data_dir).await?.shim,
             fork_client: Arc::new(ForkClient::new(program.clone(), data_dir.clone())),
             data_dir,
             boot_id,
@@ -160,10 +162,10 @@ impl Guards {
         })
     }
 
-    /// Creates a sandbox's network, without connecting it. `Err`: the reason, for users.
-    pub(super) async fn attach(&self, spec: &SandboxSpec) -> Result<Attached, String> {
+    /// Creates a sandbox's network, without connecting it.
+    pub(super) async fn attach(&self, spec: &SandboxSpec) -> Result<Attached, CreateError> {
         let alive = self.dir(&spec.sandbox_id).alive();
-        self.networks.attach(spec, &alive).await
+        self.networks.attach(spec, &alive).await.map_err(CreateError::here)
     }
 
     /// Resumes the networks of running sandboxes, and removes all others.
@@ -271,8 +273,8 @@ impl Guards {
         let dir = self.dir(sandbox_id);
         let id = sandbox_id.to_owned();
         blocking(move || {
-            if let Some((_, process)) = live_guard(&id, &dir)? {
-                process.signal(Signal::SIGKILL);
+            if let Some(guard) = live_guard(&id, &dir)? {
+                guard.process.signal(Signal::SIGKILL);
             }
             Ok(())
         })

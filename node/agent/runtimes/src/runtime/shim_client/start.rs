@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use nix::sys::signal::Signal;
 use sandkeeper_agent_base::files::FileFault;
+use sandkeeper_agent_base::message_error;
 use sandkeeper_agent_shim::fork_client::{self, ForkClient};
 use sandkeeper_agent_shim::{Instructions, Outcome, SandboxDir, ShimProcess};
 use sandkeeper_async::blocking;
@@ -21,6 +22,10 @@ use super::{GuardHandle, Guarded, handle};
 /// The longest that a start may take before it counts as failed.
 const START_DEADLINE: Duration = Duration::from_secs(30);
 
+message_error! {
+    /// Why a guard has not confirmed a step of its start.
+    pub(in crate::runtime) struct GuardError;
+}
 /// A guard that has been started, but has not confirmed it yet.
 #[derive(Debug)]
 pub(in crate::runtime) struct Start {
@@ -63,8 +68,8 @@ impl Start {
         Ok(Self { dir, process, alive: Some(alive), fifo: None })
     }
 
-    /// Waits until the guard sends `expected`. `Err`: why it did not. It has then exited.
-    pub(in crate::runtime) async fn wait_for(&mut self, expected: &str) -> Result<(), String> {
+    /// Waits until the guard sends `expected`. After an error, it has exited.
+    pub(in crate::runtime) async fn wait_for(&mut self, expected: &str) -> Result<(), GuardError> {
         self.wait_within(START_DEADLINE, expected).await
     }
 
@@ -73,7 +78,7 @@ impl Start {
         &mut self,
         limit: Duration,
         expected: &str,
-    ) -> Result<(), String> {
+    ) -> Result<(), GuardError> {
         if let Some(alive) = self.alive.take() {
             match pipe::Receiver::from_file(alive) {
                 Ok(receiver) => self.fifo = Some(BufReader::new(receiver)),
@@ -82,7 +87,7 @@ impl Start {
                 }
             }
         }
-        let Some(fifo) = &mut self.fifo else { return Err("the sandbox's guard has exited".to_owned()) };
+        let Some(fifo) = &mut self.fifo else { return Err("the sandbox's guard has exited".into()) };
         let mut line = String::new();
         match tokio::time::timeout(limit, fifo.read_line(&mut line)).await {
             Err(_) => {
@@ -95,7 +100,7 @@ impl Start {
             Ok(Ok(_)) => {
                 until_gone(fifo).await;
                 let dir = self.dir.clone();
-                Err(blocking(move || why_it_failed(&dir)).await)
+                Err(blocking(move || why_it_failed(&dir)).await.into())
             }
         }
     }
@@ -115,14 +120,14 @@ impl Start {
         blocking(move || process.signal(Signal::SIGHUP)).await;
     }
 
-    /// Stops the guard, and returns `reason`.
-    pub(in crate::runtime) async fn abandon(&mut self, reason: String) -> String {
+    /// Stops the guard, and returns the error with `reason`.
+    pub(in crate::runtime) async fn abandon(&mut self, reason: String) -> GuardError {
         let process = self.process;
         blocking(move || process.signal(Signal::SIGKILL)).await;
         if let Some(fifo) = &mut self.fifo {
             until_gone(fifo).await;
         }
-        reason
+        GuardError { reason }
     }
 
     /// Starts to watch the guard, which has `instructions`.
@@ -131,9 +136,9 @@ impl Start {
         shared: &Arc<G>,
         sandbox_id: &str,
         instructions: Instructions,
-    ) -> Result<(), String> {
+    ) -> Result<(), GuardError> {
         let Some(fifo) = self.fifo else {
-            return Err("the sandbox's guard has not confirmed its start".to_owned());
+            return Err("the sandbox's guard has not confirmed its start".into());
         };
         let handle = Arc::new(GuardHandle::new(sandbox_id.to_owned(), self.dir, self.process, instructions));
         // All status lines have been read. Only the end of the FIFO matters now.

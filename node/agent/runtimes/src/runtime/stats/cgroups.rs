@@ -20,9 +20,14 @@ const THRASHING_FAULTS: u64 = 200;
 #[derive(Clone, Default)]
 pub(in crate::runtime) struct Groups(pub(in crate::runtime) Vec<PathBuf>);
 
+/// A limit on processes that a lower one has replaced.
+pub(super) struct TaskLimit {
+    pub(super) control_file: PathBuf,
+    pub(super) max_tasks: u64,
+}
 impl Groups {
     /// Finds the groups through a process of the sandbox. A group that the sandbox shares with others is left out.
-    pub(super) fn of(pid: i32, sandbox_id: &str) -> io::Result<Self> {
+    pub(super) fn find(pid: i32, sandbox_id: &str) -> io::Result<Self> {
         let memberships = match Process::new(pid).map_err(io::Error::other)?.cgroups() {
             Ok(memberships) => memberships.0,
             // The kernel has no control groups.
@@ -96,12 +101,12 @@ impl Groups {
             && self.field("memory.stat", "pgmajfault") > Some(THRASHING_FAULTS)
     }
 
-    /// Allows at most `more` further processes. Returns the control file and its previous value.
-    pub(super) fn limit_tasks(&self, more: u64) -> Option<(PathBuf, u64)> {
+    /// Allows at most `more` further processes. Returns the previous limit.
+    pub(super) fn limit_tasks(&self, more: u64) -> Option<TaskLimit> {
         let path = self.0.iter().map(|group| group.join("pids.max")).find(|path| path.exists())?;
         let before = self.number("pids.max")?;
         fs::write(&path, before.min(self.number("pids.current")? + more).to_string()).ok()?;
-        Some((path, before))
+        Some(TaskLimit { control_file: path, max_tasks: before })
     }
 
     /// The memory in use, including page cache.

@@ -18,7 +18,7 @@ impl Counters {
     pub(in crate::runtime) async fn find(sandbox_id: &str, subject: Subject) -> Option<Self> {
         let sandbox_id = sandbox_id.to_owned();
         blocking(move || {
-            let groups = Groups::of(subject.member, &sandbox_id).ok()?;
+            let groups = Groups::find(subject.member, &sandbox_id).ok()?;
             let memory = groups.first_with(Groups::memory_bytes).unwrap_or_default();
             Some(Self { cpu: groups.first_with(Groups::cpu_time)?, memory })
         })

@@ -23,9 +23,17 @@ const REUSE_FACTOR: u32 = 20;
 /// The scans of writable layers and working directories. One runs at a time.
 #[derive(Debug, Default)]
 pub(in crate::runtime) struct Scans {
-    /// By sandbox id: until when a result is reused, and the result.
-    results: Mutex<HashMap<String, (Instant, Option<u64>)>>,
+    /// By sandbox id.
+    results: Mutex<HashMap<String, Scan>>,
     turn: tokio::sync::Mutex<()>,
+}
+
+/// The result of one scan.
+#[derive(Clone, Copy, Debug)]
+struct Scan {
+    /// `None`: the scan has failed.
+    bytes: Option<u64>,
+    reused_until: Instant,
 }
 
 impl Scans {
@@ -37,23 +45,24 @@ impl Scans {
         scan: impl Future<Output = Option<u64>>,
     ) -> Option<v1::DiskUsage> {
         let usage = |bytes: Option<u64>| Some(v1::DiskUsage { path, used_bytes: bytes?, size_bytes: None });
-        if let Some((_, bytes)) = self.recent(sandbox_id) {
+        if let Some(Scan { bytes, .. }) = self.recent(sandbox_id) {
             return usage(bytes);
         }
         let _turn = timeout(SCAN_LIMIT, self.turn.lock()).await.ok()?;
-        if let Some((_, bytes)) = self.recent(sandbox_id) {
+        if let Some(Scan { bytes, .. }) = self.recent(sandbox_id) {
             return usage(bytes);
         }
         let began = Instant::now();
         let bytes = scan.await;
-        let until = Instant::now() + began.elapsed() * REUSE_FACTOR;
-        self.results.lock().insert(sandbox_id.to_owned(), (until, bytes));
+        let reused_until = Instant::now() + began.elapsed() * REUSE_FACTOR;
+        self.results.lock().insert(sandbox_id.to_owned(), Scan { bytes, reused_until });
         usage(bytes)
     }
 
-    fn recent(&self, sandbox_id: &str) -> Option<(Instant, Option<u64>)> {
-        let (mut results, now) = (self.results.lock(), Instant::now());
-        results.retain(|_, (until, _)| *until > now);
+    fn recent(&self, sandbox_id: &str) -> Option<Scan> {
+        let mut results = self.results.lock();
+        let now = Instant::now();
+        results.retain(|_, scan| scan.reused_until > now);
         results.get(sandbox_id).copied()
     }
 }

@@ -45,7 +45,7 @@ impl Footprint {
             {
                 dir = format!("/proc/self/fd/{}", open.as_raw_fd()).into();
                 anchor = Some(Rc::new(open));
-                anchors = anchors + 1;
+                anchors += 1;
             }
             // The sandbox may remove files meanwhile.
             for entry in fs::read_dir(dir).into_iter().flatten().flatten() {

@@ -2,16 +2,16 @@
 
 use std::fs::File;
 use std::io::{self, Seek as _};
-use std::path::PathBuf;
 use std::time::Duration;
 
 use sandkeeper_agent_base::spec::SandboxSpec;
+use sandkeeper_agent_settings::DEFAULT_CLASS;
 use sandkeeper_agent_shim::runner::protocol::Limits;
 use sandkeeper_async::blocking;
 
-use super::cgroups::Groups;
+use super::cgroups::{Groups, TaskLimit};
 use super::{Subject, processes};
-use crate::config::DEFAULT_CLASS;
+use crate::runtime::JobError;
 use crate::runtime::container::RUNTIME_CLASS;
 use crate::runtime::exec::ExecError;
 
@@ -25,7 +25,7 @@ pub struct Meter {
     charged_bytes: u64,
     oom_kills: u64,
     /// The sandbox's own limit on processes, while a lower one applies.
-    task_limit: Option<(PathBuf, u64)>,
+    task_limit: Option<TaskLimit>,
 }
 
 /// What a sandbox has used since its [`Meter`] started. `None`: unknown.
@@ -44,7 +44,7 @@ impl Meter {
         let sandbox_id = sandbox_id.to_owned();
         blocking(move || {
             // The files of a process disappear when it exits.
-            let groups = Groups::of(subject.member, &sandbox_id).map_err(|_| ExecError::NotRunning)?;
+            let groups = Groups::find(subject.member, &sandbox_id).map_err(|_| ExecError::NotRunning)?;
             let sample = groups.sample();
             Ok(Self {
                 cpu_time: sample.cpu_time.or_else(|| summed_cpu_time(&subject)),
@@ -60,18 +60,18 @@ impl Meter {
     }
 
     /// Limits the processes of a command that is about to start. Fails if this host cannot enforce a limit.
-    pub async fn enforce(&mut self, sandbox: &SandboxSpec, limits: &Limits) -> Result<(), String> {
+    pub async fn enforce(&mut self, sandbox: &SandboxSpec, limits: &Limits) -> Result<(), JobError> {
         let lacks = |limit| {
             format!("this agent cannot enforce {limit} without control groups; send the command as a case")
         };
         if limits.cpu_time.is_some() && self.cpu_time.is_none() {
-            return Err(lacks("cpu_time_limit"));
+            return Err(lacks("cpu_time_limit").into());
         }
         if limits.processes == 0 {
             return Ok(());
         }
         if let Some(class) = sandbox.labels.get(RUNTIME_CLASS).filter(|class| *class != DEFAULT_CLASS) {
-            return Err(format!("process_limit needs the runtime class {DEFAULT_CLASS}, not {class}"));
+            return Err(format!("process_limit needs the runtime class {DEFAULT_CLASS}, not {class}").into());
         }
         // The supervisor needs one for the command's monitor.
         let groups = self.groups.clone();
@@ -94,9 +94,9 @@ impl Meter {
     pub async fn finish(self) -> Used {
         blocking(move || {
             let sample = self.groups.sample();
-            if let Some((path, limit)) = &self.task_limit {
+            if let Some(limit) = &self.task_limit {
                 // Collecting files needs a process. The sandbox may have ended.
-                let _ = std::fs::write(path, limit.to_string());
+                let _ = std::fs::write(&limit.control_file, limit.max_tasks.to_string());
             }
             // A scan misses a process that is reaped during it. That of the command's monitor can spoil only one.
             let summed = || summed_cpu_time(&self.subject).max(summed_cpu_time(&self.subject));

@@ -10,7 +10,7 @@ mod processes;
 use std::collections::HashSet;
 use std::io;
 use std::sync::Arc;
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, Instant};
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -18,6 +18,7 @@ use sandkeeper_agent_base::spec::SandboxSpec;
 use sandkeeper_agent_shim::{ShimProcess, ShimSpec, marked_outside};
 use sandkeeper_async::blocking;
 use sandkeeper_proto::v1;
+use sandkeeper_system::unix_time;
 use serde::{Deserialize, Serialize};
 
 pub(super) use self::cgroups::Groups;
@@ -95,9 +96,8 @@ pub(super) async fn measure(
     // The files of a process disappear when it exits.
     let ((first, began), (last, ended)) = samples.map_err(|_| ExecError::NotRunning)?;
     let used = last.cpu_time.zip(first.cpu_time).map(|(last, first)| last.saturating_sub(first));
-    let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
     Ok(v1::SandboxStats {
-        time: i64::try_from(now.as_nanos()).unwrap_or(i64::MAX),
+        time: unix_time::now_nanos(),
         cpu_time: last.cpu_time.and_then(|time| time.try_into().ok()),
         cpu_millis: used.map(|used| (used.div_duration_f64(ended - began) * 1_000.0).round() as u64),
         memory_bytes: last.memory_bytes,
@@ -112,7 +112,7 @@ pub(super) async fn measure(
 
 /// Reads the control groups, and the processes for what the groups do not count. Blocks.
 fn sample(sandbox_id: &str, subject: Subject) -> io::Result<Sample> {
-    let counted = Groups::of(subject.member, sandbox_id)?.sample();
+    let counted = Groups::find(subject.member, sandbox_id)?.sample();
     let is_complete = counted.cpu_time.is_some() && counted.memory_bytes.is_some() && counted.tasks.is_some();
     let Some((spec, shim)) = subject.shim.filter(|_| !is_complete) else { return Ok(counted) };
     let summed = processes::sample(&spec, shim, marked_outside(&spec).as_ref())?;

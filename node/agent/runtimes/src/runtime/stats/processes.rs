@@ -5,7 +5,7 @@ use std::io;
 use std::time::Duration;
 
 use procfs::process::{Process, Stat};
-use sandkeeper_agent_shim::{ShimProcess, ShimSpec, members_given};
+use sandkeeper_agent_shim::{ShimProcess, ShimSpec, find_members};
 
 use super::Sample;
 
@@ -20,7 +20,8 @@ pub(super) fn sample(
     let mut ticks = reaped(&Process::new(shim.pid).and_then(|shim| shim.stat()).map_err(io::Error::other)?);
     let mut pages = 0;
     let mut tasks = 0;
-    for (stat, _) in members_given(spec, Some(shim), marked)? {
+    for member in find_members(spec, Some(shim), marked)? {
+        let stat = member.stat;
         ticks += stat.utime + stat.stime + reaped(&stat);
         pages += stat.rss;
         tasks += stat.num_threads as u64;

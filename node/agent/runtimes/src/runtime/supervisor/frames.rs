@@ -28,7 +28,9 @@ impl Frames {
         loop {
             let length = self.buffer.first_chunk().copied().map(frame::length).transpose()?;
             let missing = (HEADER_BYTES + length.unwrap_or(0)).saturating_sub(self.buffer.len());
-            if let (Some(length), 0) = (length, missing) {
+            if let Some(length) = length
+                && missing == 0
+            {
                 self.buffer.advance(HEADER_BYTES);
                 return Ok(Some(self.buffer.split_to(length).freeze()));
             }

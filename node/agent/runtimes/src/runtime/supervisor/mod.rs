@@ -62,6 +62,11 @@ pub struct Checks {
     oom_kills: OomKills,
 }
 
+/// A [`Channel`] in the form in which it is sent to a shim.
+pub struct ChannelParts {
+    pub checks: Checks,
+    pub files: Vec<OwnedFd>,
+}
 /// A task that has started. Dropping it tells the supervisor that the caller is gone.
 pub struct Task {
     /// The first message.
@@ -95,8 +100,8 @@ impl Channel {
     }
 
     /// Takes it apart, for a shim.
-    pub fn into_parts(self) -> io::Result<(Checks, Vec<OwnedFd>)> {
-        Ok((self.checks, self.stream.into_files()?))
+    pub fn into_parts(self) -> io::Result<ChannelParts> {
+        Ok(ChannelParts { checks: self.checks, files: self.stream.into_files()? })
     }
 
     pub fn from_parts(checks: Checks, files: Vec<OwnedFd>) -> io::Result<Self> {
@@ -113,7 +118,7 @@ impl Channel {
 impl Checks {
     async fn start(self, reader: Reader, writer: Writer, task: &v1::ExecTask) -> Result<Task, TunnelFailure> {
         let Self { liveness, oom_kills } = self;
-        let overdue = Box::pin(overdue(liveness.clone()));
+        let overdue = Box::pin(start_timeout(liveness.clone()));
         let unacknowledged = Arc::new(Unacknowledged::default());
         let protocol = Protocol::new(task, Arc::clone(&unacknowledged));
         let mut outputs = Outputs::new(Frames::new(reader), protocol, liveness, oom_kills);
@@ -133,7 +138,7 @@ impl Checks {
 }
 
 /// Returns when a task should have started, with the reason for its failure.
-async fn overdue(liveness: Liveness) -> String {
+async fn start_timeout(liveness: Liveness) -> String {
     let began = Instant::now();
     let mut counted_from = began;
     while counted_from.elapsed() < START_DEADLINE {

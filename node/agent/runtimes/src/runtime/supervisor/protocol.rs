@@ -31,20 +31,26 @@ const LISTS: Fields = {
     Fields::All(&[(2, OUTPUT)])
 };
 
-/// The standard input that was sent to a task and not yet acknowledged: messages and bytes.
+/// The standard input that was sent to a task and not yet acknowledged.
 #[derive(Debug, Default)]
-pub(super) struct Unacknowledged(Mutex<(u64, u64)>);
+pub(super) struct Unacknowledged(Mutex<Amount>);
+
+#[derive(Debug, Default)]
+struct Amount {
+    messages: u64,
+    bytes: u64,
+}
 
 impl Unacknowledged {
     pub(super) fn add(&self, bytes: u64) {
         let mut open = self.0.lock();
-        *open = (open.0 + 1, open.1 + bytes);
+        *open = Amount { messages: open.messages + 1, bytes: open.bytes + bytes };
     }
 
     /// `None`: that much was not sent.
     fn acknowledge(&self, bytes: u64) -> Option<()> {
         let mut open = self.0.lock();
-        *open = (open.0.checked_sub(1)?, open.1.checked_sub(bytes)?);
+        *open = Amount { messages: open.messages.checked_sub(1)?, bytes: open.bytes.checked_sub(bytes)? };
         Some(())
     }
 }
@@ -107,7 +113,10 @@ impl Protocol {
         let Some(mut output) = message.output.and_then(|output| output.output) else {
             return self.count_empty().map(|()| None);
         };
-        if std::mem::replace(&mut self.has_started, true) == matches!(output, Output::Started(_)) {
+        // The first message, and no other, is `Started`.
+        let is_first = !self.has_started;
+        self.has_started = true;
+        if is_first != matches!(output, Output::Started(_)) {
             return Err(violation("messages are out of order"));
         }
         match &mut output {

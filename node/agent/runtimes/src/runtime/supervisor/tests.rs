@@ -39,7 +39,7 @@ struct Connection {
 fn connection(bytes: Vec<u8>, rest: impl AsyncRead + Send + Unpin + 'static) -> Connection {
     let reader = Box::new(tokio::io::AsyncReadExt::chain(io::Cursor::new(bytes), rest));
     let dir = tempfile::tempdir().unwrap();
-    let guard = ShimProcess::of(std::process::id().cast_signed()).unwrap();
+    let guard = ShimProcess::find(std::process::id().cast_signed()).unwrap();
     let liveness = Liveness::new(&SandboxDir::new(dir.path().into()), guard);
     Connection { reader, liveness, oom_kills: OomKills::default(), dir }
 }

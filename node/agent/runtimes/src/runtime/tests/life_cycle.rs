@@ -148,7 +148,7 @@ async fn a_start_that_fails_leaves_nothing_and_says_why<E: Engine>() {
     let no_class = with(order("b", ""), |spec| {
         spec.labels.insert(RUNTIME_CLASS.to_owned(), "gvisor".to_owned());
     });
-    let refusal = agent.runtime.admit(&no_class.spec).unwrap_err();
+    let refusal = agent.runtime.admit(&no_class.spec).unwrap_err().reason;
     assert!(refusal.contains("no runtime class \"gvisor\""), "{refusal}");
 }
 

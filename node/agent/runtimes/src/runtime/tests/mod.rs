@@ -29,6 +29,7 @@ use std::fs;
 use std::time::{Duration, Instant};
 
 use sandkeeper_agent_base::spec::NetworkMode;
+use sandkeeper_agent_settings::ContainerdConfig;
 use serde_json::json;
 use test_containerd::{Archive, Containerd};
 
@@ -36,4 +37,3 @@ use self::oci::Oci;
 use super::container::RUNTIME_CLASS;
 use super::container::testing::*;
 use super::*;
-use crate::config::ContainerdConfig;

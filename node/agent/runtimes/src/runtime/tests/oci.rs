@@ -3,13 +3,13 @@
 use nix::sys::signal::Signal;
 use sandkeeper_agent_base::boottime::BootTime;
 use sandkeeper_agent_images::{Images, ImagesConfig, Progress};
+use sandkeeper_agent_settings::{AgentConfig, OciConfig, RuntimeConfig};
 use sandkeeper_agent_shim::cgroup::Hierarchy;
 use sandkeeper_agent_shim::{Outcome, SandboxDir};
 use test_wait::eventually;
 use tokio::sync::mpsc;
 
 use super::*;
-use crate::config::{AgentConfig, OciConfig, RuntimeConfig};
 use crate::runtime::native::NativeRuntime;
 use crate::runtime::shim_client::Guards;
 use crate::runtime::supervisor::testing::run_in;
@@ -65,14 +65,12 @@ impl<const RUNC: bool> Engine for Oci<RUNC> {
     ) -> NativeRuntime {
         let ContainerdConfig { mut classes, processes, log_bytes, userns, .. } = config;
         classes.insert("runc".to_owned(), if RUNC { "runc" } else { "crun" }.to_owned());
-        let config = OciConfig {
-            classes,
-            processes,
-            log_bytes,
-            userns,
-            shim_program: Some(guard_program()),
-            ..OciConfig::default()
-        };
+        let mut config = OciConfig::default();
+        config.classes = classes;
+        config.processes = processes;
+        config.log_bytes = log_bytes;
+        config.userns = userns;
+        config.shim_program = Some(guard_program());
         let agent = AgentConfig { runtime: RuntimeConfig::Oci(config.clone()), ..agent };
         NativeRuntime::with_containers(&agent, config, exits).await.unwrap()
     }

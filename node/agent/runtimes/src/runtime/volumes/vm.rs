@@ -4,6 +4,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use futures::future::{try_join, try_join_all};
+use sandkeeper_agent_base::errors::SpecRefusal;
 use sandkeeper_agent_base::spec::{SandboxSpec, VolumeKind, VolumeSpec};
 use sandkeeper_volumes::{MountError, Volumes};
 
@@ -29,10 +30,10 @@ pub(in crate::runtime) struct RawDisk {
 
 impl SandboxVolumes {
     /// Like [`Self::admit`], for a virtual machine.
-    pub(in crate::runtime) fn admit_vm(&self, spec: &SandboxSpec) -> Result<(), String> {
+    pub(in crate::runtime) fn admit_vm(&self, spec: &SandboxSpec) -> Result<(), SpecRefusal> {
         if !spec.volumes.is_empty() && spec.volume(VolumeKind::Machine).is_none() {
             let reason = "a virtual machine with volumes needs a machine volume; upgrade the control nodes";
-            return Err(reason.to_owned());
+            return Err(reason.into());
         }
         self.admit(spec)
     }
@@ -44,9 +45,9 @@ impl SandboxVolumes {
         waiting: &Waiting,
     ) -> Result<VmVolumes, CreateError> {
         let Some(machine) = spec.volume(VolumeKind::Machine) else {
-            return self.admit_vm(spec).map(|()| VmVolumes::default()).map_err(CreateError::Start);
+            return self.admit_vm(spec).map(|()| VmVolumes::default()).map_err(CreateError::from);
         };
-        let manager = self.required_manager().map_err(CreateError::Here)?;
+        let manager = self.required_manager().map_err(CreateError::here)?;
         let hold = self.hold(spec);
         let attach = |volume: VolumeSpec| async move {
             let attaching = manager.attach_raw(&volume.volume_id, volume.attachment);
@@ -67,12 +68,15 @@ impl SandboxVolumes {
         &self,
         sync: impl Fn(String) -> F + Send + Sync + 'static,
     ) {
-        let (Some(manager), held) = (self.manager(), Arc::clone(&self.held)) else { return };
+        let Some(manager) = self.manager() else { return };
+        let held = Arc::clone(&self.held);
         manager.on_checkpoint(move |volume_id, attachment| {
-            let is_it =
+            let is_checkpointed =
                 |volume: &VolumeSpec| volume.volume_id == volume_id && volume.attachment == attachment;
-            let user =
-                held.lock().iter().find_map(|(id, volumes)| volumes.iter().any(is_it).then(|| id.clone()));
+            let user = held
+                .lock()
+                .iter()
+                .find_map(|(id, volumes)| volumes.iter().any(is_checkpointed).then(|| id.clone()));
             let syncing = user.map(&sync);
             async move {
                 if let Some(syncing) = syncing {

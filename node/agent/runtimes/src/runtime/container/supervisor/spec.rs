@@ -9,6 +9,7 @@ use serde_json::{Value, json};
 
 use super::program::{MOUNT, command};
 use crate::runtime::container::docker;
+use crate::runtime::container::docker::AsDocker;
 use crate::runtime::container::spec::capabilities;
 use crate::runtime::container::user::User as ImageUser;
 use crate::runtime::{images, oom_score};
@@ -28,6 +29,7 @@ pub(in crate::runtime) fn add(
     path: &Path,
     no_init: bool,
     own_network: bool,
+    as_docker: &AsDocker,
 ) -> bool {
     let options = ["bind", "rprivate", "ro", "nosuid", "nodev"];
     let mount =
@@ -40,7 +42,7 @@ pub(in crate::runtime) fn add(
     if process["args"] != json!([PAUSE]) && (no_init || has_own_init(process)) {
         return false;
     }
-    supervise(process, own_network, has_home);
+    supervise(process, Options { own_network, has_home, as_docker: as_docker.is_on() });
     process["args"] = json!(command(name, INIT));
     true
 }
@@ -48,7 +50,8 @@ pub(in crate::runtime) fn add(
 /// The relay of a container that has the copy `name`, and whose first process is `process`.
 pub(in crate::runtime) fn relay(mut process: Value, name: &str, own_network: bool) -> Value {
     if !Path::new(program(&process)).starts_with(MOUNT) {
-        supervise(&mut process, own_network, false);
+        let as_docker = docker::was_applied(&strings(&process["env"]));
+        supervise(&mut process, Options { own_network, has_home: false, as_docker });
     }
     process["args"] = json!(command(name, RELAY));
     // The workload may have removed its directory.
@@ -68,9 +71,17 @@ fn program(process: &Value) -> &str {
     process["args"][0].as_str().unwrap_or_default()
 }
 
-/// Turns the description of a workload into that of its supervisor, except for the arguments. `has_home`: a volume is
-/// mounted at [`HOME`].
-fn supervise(process: &mut Value, own_network: bool, has_home: bool) {
+/// What a supervisor needs to know beyond the description of its workload.
+#[derive(Clone, Copy)]
+struct Options {
+    own_network: bool,
+    /// A volume is mounted at [`HOME`].
+    has_home: bool,
+    as_docker: bool,
+}
+
+/// Turns the description of a workload into that of its supervisor, except for the arguments.
+fn supervise(process: &mut Value, Options { own_network, has_home, as_docker }: Options) {
     let variable =
         |entry: &String| entry.split_once('=').map(|(name, value)| (name.to_owned(), value.to_owned()));
     let id = |value: &Value| value.as_u64().unwrap_or(0) as u32;
@@ -89,7 +100,7 @@ fn supervise(process: &mut Value, own_network: bool, has_home: bool) {
     });
     let score = process["oomScoreAdj"].as_i64().unwrap_or(0) as i32;
     config.workload_oom_score_adj = Some(score);
-    config.as_docker = config.envs.contains_key(docker::REPORT);
+    config.as_docker = as_docker;
     // Docker gives all processes of a container one score.
     config.task_oom_score_adj = Some(if config.as_docker { score } else { oom_score::of_tasks(score) });
     process["oomScoreAdj"] = json!(*oom_score::SUPERVISOR);
@@ -141,7 +152,8 @@ mod tests {
     #[test]
     fn the_supervisor_is_process_1_unless_the_workload_has_to_be() {
         let mut supervised = spec("httpd");
-        assert!(add(&mut supervised, "1", Path::new("/data/1"), false, true));
+        let as_docker = &AsDocker::new(&sandkeeper_agent_base::spec::SandboxSpec::default());
+        assert!(add(&mut supervised, "1", Path::new("/data/1"), false, true, as_docker));
         let process = &supervised["process"];
         assert_eq!((program(process), &process["user"]["uid"]), ("/.sandkeeper/ld.so", &json!(0)));
         assert!(process["capabilities"]["effective"].as_array().unwrap().contains(&json!("CAP_SETUID")));
@@ -160,7 +172,7 @@ mod tests {
             [("httpd", true), ("/init", false), ("/sbin/init", false), ("/lib/systemd/systemd", false)]
         {
             let mut own = spec(program);
-            assert!(!add(&mut own, "1", Path::new("/data/1"), no_init, true), "{program}");
+            assert!(!add(&mut own, "1", Path::new("/data/1"), no_init, true, as_docker), "{program}");
             assert_eq!(own["process"], spec(program)["process"]);
             assert_eq!(own["mounts"], supervised["mounts"]);
         }

@@ -6,7 +6,6 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use sandkeeper_agent_base::causes::with_causes;
 use sandkeeper_agent_shim::SandboxDir;
 use sandkeeper_agent_shim::supervisor::{FAILED, NOT_FOUND, STARTED};
 use sandkeeper_async::blocking;
@@ -33,12 +32,14 @@ impl StartReport {
     /// Creates the FIFO in a container's directory. The runtime needs a reader before it starts.
     pub(in crate::runtime) async fn open(dir: SandboxDir) -> Result<Self, StartError> {
         let path = dir.start_report();
-        let opened = blocking(move || -> Result<Self, String> {
-            make_fifo(&path).map_err(|fault| with_causes(&fault))?;
-            let fifo = pipe::OpenOptions::new().open_receiver(&path);
-            Ok(Self { fifo: fifo.map_err(|error| format!("cannot open {}: {error}", path.display()))?, path })
-        });
-        opened.await.map_err(StartError::Here)
+        blocking(move || {
+            make_fifo(&path)?;
+            match pipe::OpenOptions::new().open_receiver(&path) {
+                Ok(fifo) => Ok(Self { path, fifo }),
+                Err(error) => Err(StartError::Here(format!("cannot open {}: {error}", path.display()))),
+            }
+        })
+        .await
     }
 
     /// Waits until the workload of a container of `image` runs, and its supervisor listens.

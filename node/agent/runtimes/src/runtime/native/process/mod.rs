@@ -15,33 +15,35 @@ use sandkeeper_supervisor::trust::SYSTEM_BUNDLES;
 
 pub(super) use self::supervisor::connect;
 use super::{CreateError, Shims};
-use crate::config::ProcessConfig;
 use crate::runtime::shim_client::{self, create_empty_dir};
 use crate::runtime::volumes::{self, MountedVolume};
+use sandkeeper_agent_base::errors::SpecRefusal;
 use sandkeeper_agent_network::Attached;
+use sandkeeper_agent_settings::ProcessConfig;
 
 const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
 /// Rejects what a host process cannot have.
-pub(super) fn admit(shims: &Shims, spec: &SandboxSpec) -> Result<(), String> {
+pub(super) fn admit(shims: &Shims, spec: &SandboxSpec) -> Result<(), SpecRefusal> {
     if spec.command.is_empty() && spec.args.is_empty() {
-        return Err("the process runtime requires a command; it does not read images".to_owned());
+        return Err("the process runtime requires a command; it does not read images".into());
     }
     if !spec.image.is_empty() {
         return Err(format!(
             "the process runtime runs host programs and cannot run image {}; omit the image, or \
                  use an agent with the oci runtime",
             spec.image
-        ));
+        )
+        .into());
     }
     if spec.read_only_root {
-        return Err("the process runtime does not support a read-only root file system".to_owned());
+        return Err("the process runtime does not support a read-only root file system".into());
     }
     if spec.network != NetworkMode::Host && !shims.namespaces {
-        return Err("this agent cannot create namespaces, so it supports only host networking".to_owned());
+        return Err("this agent cannot create namespaces, so it supports only host networking".into());
     }
     if spec.volume(VolumeKind::Disk).is_some() {
-        return Err("the process runtime has no writable layer to put on a disk; use a home".to_owned());
+        return Err("the process runtime has no writable layer to put on a disk; use a home".into());
     }
     if spec.authority.is_some()
         && let dir = shims.guards.dir(&spec.sandbox_id)
@@ -50,7 +52,7 @@ pub(super) fn admit(shims: &Shims, spec: &SandboxSpec) -> Result<(), String> {
         return Err(format!(
             "{volume} would hide the agent's data directory, which has the authorities that egress headers need; \
              mount it at another path"
-        ));
+        ).into());
     }
     Ok(())
 }
@@ -94,13 +96,13 @@ async fn start(
         work.map_or(Ok(()), |work| create_empty_dir(&work))
     };
     blocking(prepare).await.map_err(failed)?;
-    let attached = shims.guards.attach(&spec).await.map_err(CreateError::Here)?;
-    shims.guards.networks.connect(&spec).await.map_err(CreateError::Here)?;
+    let attached = shims.guards.attach(&spec).await?;
+    shims.guards.networks.connect(&spec).await.map_err(CreateError::here)?;
     let id = spec.sandbox_id.clone();
     let starting = Arc::clone(shims);
     let config = config.clone();
     let spec = blocking(move || shim_spec(&starting, &config, &spec, attached, mounted)).await;
-    shims.start(spec).await?.watch(shims, &id, first).map_err(CreateError::Here)
+    shims.start(spec).await?.watch(shims, &id, first).map_err(CreateError::here)
 }
 
 /// Programs create sockets there, and a socket path has at most 107 bytes.

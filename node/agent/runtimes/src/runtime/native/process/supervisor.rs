@@ -33,7 +33,9 @@ static BINDING: Mutex<()> = Mutex::new(());
 /// See [`crate::runtime::Tasks::connect`].
 pub(in crate::runtime) async fn connect(shims: &Arc<Shims>, sandbox_id: &str) -> Result<Channel, ExecError> {
     let handle = shims.guards.handle(sandbox_id).ok_or(ExecError::NotRunning)?;
-    let (shims, dir, shim) = (Arc::clone(shims), shims.guards.dir(sandbox_id), handle.process());
+    let shims = Arc::clone(shims);
+    let dir = shims.guards.dir(sandbox_id);
+    let shim = handle.process();
     let connecting = blocking(move || -> Result<_, ExecError> {
         let spec = dir.read_spec().map_err(|error| cannot_reach(&error))?.ok_or(ExecError::NotRunning)?;
         let opened = File::open(dir.path()).and_then(|dir| connect_or_bind(&dir));

@@ -186,7 +186,7 @@ async fn a_sandbox_is_not_admitted_with_a_disk_or_without_a_volume_manager() {
             path: path.to_owned(),
             read_only: false,
         };
-        agent.runtime.admit(&with_volumes("a", "true", &[volume]).spec).unwrap_err()
+        agent.runtime.admit(&with_volumes("a", "true", &[volume]).spec).unwrap_err().reason
     };
     assert_eq!(admit(VolumeKind::Home, HOME), "this agent does not support volumes: no root");
     assert!(admit(VolumeKind::Disk, "").contains("use a home"));

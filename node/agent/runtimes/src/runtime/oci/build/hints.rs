@@ -6,6 +6,7 @@ use std::collections::VecDeque;
 use sandkeeper_agent_base::spec::SandboxSpec;
 use sandkeeper_agent_base::userns::IdMap;
 use sandkeeper_agent_shim::cgroup::Group;
+use sandkeeper_system::unix_time;
 
 use crate::runtime::oci::Containers;
 
@@ -58,11 +59,10 @@ pub(super) struct Evidence<'a> {
 
 impl<'a> Evidence<'a> {
     pub(super) fn begin(containers: &'a Containers, sandbox: &'a SandboxSpec) -> Self {
-        let started = std::time::UNIX_EPOCH.elapsed().unwrap_or_default().as_nanos() as i64;
         Self {
             containers,
             sandbox,
-            started,
+            started: unix_time::now_nanos(),
             earlier_oom_kills: oom_kills(containers, sandbox),
             output: VecDeque::new(),
         }

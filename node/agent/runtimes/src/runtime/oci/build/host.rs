@@ -36,9 +36,9 @@ use crate::runtime::oci::Containers;
 /// How long after the build's timeout its log can still be uploaded.
 const UPLOAD_GRACE: Duration = Duration::from_secs(20);
 /// The most bytes of a failed download's message.
-const MAX_MESSAGE: usize = 1_024;
+const MAX_MESSAGE_BYTES: usize = 1_024;
 /// A step that has written this much is stopped at [`Level::LargeSteps`].
-const LARGE: u64 = 32 << 20;
+const LARGE_STEP_BYTES: u64 = 32 << 20;
 /// Linux starts no program with a variable of this size.
 const VARIABLE_BYTES: usize = 128 << 10;
 
@@ -144,7 +144,7 @@ impl<'a> BuildHost<'a> {
         step.prepare_fetch(fetch, to, &self.store.empty_layers()?)?;
         let mut message = Vec::<u8>::new();
         match self.run_step(&step, &[to], &mut |bytes| {
-            message.extend(bytes.iter().take(MAX_MESSAGE - message.len()))
+            message.extend(bytes.iter().take(MAX_MESSAGE_BYTES - message.len()))
         })? {
             0 => Ok(()),
             code if message.is_empty() => {
@@ -229,7 +229,7 @@ impl Host for BuildHost<'_> {
     fn mounted_files(&self) -> Vec<&'static str> {
         // gVisor creates the bundle's mount point in the root file system, although it is below `/dev`.
         let binds = init_layer::binds(Path::new(""), self.sandbox, true);
-        binds.into_iter().map(|(_, path)| path).filter(|path| *path != HOSTNAME).collect()
+        binds.into_iter().map(|bind| bind.destination).filter(|path| *path != HOSTNAME).collect()
     }
 
     fn run(&self, command: &Command, output: &mut (dyn FnMut(&[u8]) + Send)) -> io::Result<i32> {
@@ -271,7 +271,7 @@ impl Host for BuildHost<'_> {
         let mut faults = match User::of_image(&user_name(&config), lower) {
             Ok(user) if user.uid.max(user.gid) < ids => Vec::new(),
             Ok(_) => vec![format!("USER has an ID above {}", ids - 1)],
-            Err(why) => vec![why],
+            Err(error) => vec![error.reason],
         };
         for path in [working_dir(self.sandbox, &config), "/dev".into(), "/proc".into(), "/sys".into()] {
             if locate(lower, &path).iter().any(|file| file.metadata().is_ok_and(|found| !found.is_dir())) {
@@ -296,7 +296,7 @@ impl Host for BuildHost<'_> {
     }
 }
 
-/// Whether these trees take more than [`LARGE`] bytes. Each entry counts, which bounds the search.
+/// Whether these trees take more than [`LARGE_STEP_BYTES`] bytes. Each entry counts, which bounds the search.
 fn is_large(tops: &[&Path]) -> bool {
     const ENTRY_BYTES: u64 = 4_096;
     let mut left = tops.iter().map(|top| top.to_path_buf()).collect::<Vec<_>>();
@@ -307,9 +307,11 @@ fn is_large(tops: &[&Path]) -> bool {
         if found.is_dir()
             && let Ok(entries) = path.read_dir()
         {
-            left.extend(entries.flatten().take((LARGE / ENTRY_BYTES) as usize).map(|entry| entry.path()));
+            left.extend(
+                entries.flatten().take((LARGE_STEP_BYTES / ENTRY_BYTES) as usize).map(|entry| entry.path()),
+            );
         }
-        if bytes + left.len() as u64 * ENTRY_BYTES > LARGE {
+        if bytes + left.len() as u64 * ENTRY_BYTES > LARGE_STEP_BYTES {
             return true;
         }
     }

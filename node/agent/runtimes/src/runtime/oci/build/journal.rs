@@ -41,11 +41,15 @@ impl Journal {
             match line.split_once(' ').unwrap_or((line, "")) {
                 ("run", nanos) => {
                     age = age.or(nanos.parse().ok().map(|nanos| BootTime(nanos).until(now)));
-                    crashes += u32::from(std::mem::take(&mut is_busy));
+                    crashes += u32::from(is_busy);
+                    is_busy = false;
                 }
                 ("busy", _) => is_busy = true,
                 ("idle", _) => is_busy = false,
-                ("done", part) if done.insert(part.to_owned()) => crashes = 0,
+                ("done", part) if !done.contains(part) => {
+                    done.insert(part.to_owned());
+                    crashes = 0;
+                }
                 _ => {}
             }
         }

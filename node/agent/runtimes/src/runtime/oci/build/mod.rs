@@ -27,7 +27,8 @@ use sandkeeper_agent_base::spec::SandboxSpec;
 use sandkeeper_agent_images::Slots;
 use sandkeeper_async::blocking;
 use sandkeeper_builder::{Cache, Log};
-use sandkeeper_proto::{text, v1};
+use sandkeeper_proto::v1;
+use sandkeeper_redaction::text::shorten;
 use sandkeeper_volumes::disk_space::{Level, Space};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
@@ -36,6 +37,7 @@ pub(super) use self::disk::BuildDisk;
 use self::host::{BuildHost, Run};
 use self::journal::Journal;
 use super::Containers;
+use crate::runtime::JobError;
 use crate::runtime::stats::Footprint;
 
 /// The step cache and the files of running builds, in the agent's data directory.
@@ -76,7 +78,7 @@ impl Containers {
         sandbox: Arc<SandboxSpec>,
         task: v1::BuildTask,
         log: Log,
-    ) -> Result<v1::BuildResult, String> {
+    ) -> Result<v1::BuildResult, JobError> {
         let store = self.images.for_builds().ok_or("the agent is not connected to a cluster")?;
         let guard = self.shims.guards.handle(&sandbox.sandbox_id).ok_or("the build's sandbox has ended")?;
         let cancelled = guard.liveness().ended.child_token();
@@ -90,7 +92,8 @@ impl Containers {
         if journal.crashes >= MAX_CRASHES {
             return Err(format!(
                 "the agent died {MAX_CRASHES} times at one step of this build; see the agent's log"
-            ));
+            )
+            .into());
         }
         let left = Duration::from_millis(task.timeout_millis).saturating_sub(journal.age.unwrap_or_default());
         let deadline = Instant::now() + left;
@@ -104,6 +107,7 @@ impl Containers {
                 .await
                 .map_err(|_| "the build timed out while it waited for other builds on its agent")?
         };
+        // `turn` still borrows the original.
         let sandbox = Arc::clone(&sandbox);
         store.make_space().await;
         self.trim_build_cache().await;
@@ -124,11 +128,11 @@ impl Containers {
             if let Some(failure) = &mut result.failure {
                 let lines: Vec<_> =
                     [failure.message.trim_end().to_owned()].into_iter().chain(host.hints()).collect();
-                failure.message = text::shorten(&lines.join("\nhint: "), MAX_MESSAGE).into_owned();
+                failure.message = shorten(&lines.join("\nhint: "), MAX_MESSAGE).into_owned();
             }
             drop(sender.send(result));
         }));
-        result.await.map_err(|_| "the builder panicked; see the agent's log".to_owned())
+        result.await.map_err(|_| "the builder panicked; see the agent's log".into())
     }
 
     /// The directories of the build that runs in this sandbox.
@@ -143,7 +147,8 @@ impl Containers {
 
     /// Deletes void entries of the step cache, or all if the disk is short of space.
     pub(super) async fn trim_build_cache(&self) {
-        let (Some(store), cache) = (self.images.for_builds(), Arc::clone(&self.build_cache)) else { return };
+        let Some(store) = self.images.for_builds() else { return };
+        let cache = Arc::clone(&self.build_cache);
         if let Err(error) =
             blocking(move || cache.shrink(store.check_level(Level::CachedSteps).map_or(0, |()| u64::MAX)))
                 .await

@@ -34,6 +34,7 @@ use uuid::Uuid;
 use super::fetch::Fetch;
 use super::trust;
 use crate::runtime::CreateError;
+use crate::runtime::container::docker::AsDocker;
 use crate::runtime::container::inputs::Inputs;
 use crate::runtime::container::supervisor::program;
 use crate::runtime::oci::Containers;
@@ -170,7 +171,9 @@ impl<'a> Step<'a> {
         let mut settings = Config::default();
         settings.set_user(Some(user.to_owned()));
         image.config.set_config(Some(settings));
-        let inputs = Inputs { image: Arc::new(image), disk: None, machine: None, binds: Vec::new() };
+        let as_docker = AsDocker::new(&self.shim.sandbox);
+        let inputs =
+            Inputs { image: Arc::new(image), disk: None, machine: None, binds: Vec::new(), as_docker };
         let config = self.containers.config_json(&self.shim.sandbox, &inputs, &container, &self.shim.groups);
         let mut config =
             self.runtime.block_on(config).map_err(|error| io::Error::other(CreateError::from(error)))?;

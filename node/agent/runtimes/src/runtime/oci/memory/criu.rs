@@ -14,8 +14,10 @@ use std::time::{Duration, Instant};
 use nix::sched::{CloneFlags, unshare};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::{Pid, close};
+use sandkeeper_agent_base::errors::HostProblem;
 use sandkeeper_agent_base::overlay::with_own_directory;
 use sandkeeper_agent_shim::container::restore::first_error;
+use sandkeeper_system::programs;
 
 /// How to get a CRIU that works.
 pub const CRIU_ADVICE: &str = "install CRIU 4.1 or later, and 4.2.1 or later for Linux 7.1; on Debian, the script \
@@ -63,15 +65,12 @@ pub(super) fn run(command: &mut Command, log: &Path, timeout: Duration) -> io::R
 
 /// Checks that the `criu` in `PATH` saves and restores a process. Some versions pass `criu check`, and then fail.
 pub fn check_criu() -> Result<(), String> {
-    probe().map(drop)
+    probe().map(drop).map_err(|problem| problem.reason)
 }
 
 /// Does [`check_criu`], and returns the program's path.
-pub(super) fn probe() -> Result<PathBuf, String> {
-    let path = std::env::var_os("PATH").unwrap_or_default();
-    let candidates = std::env::split_paths(&path).chain(["/usr/local/sbin", "/usr/sbin"].map(PathBuf::from));
-    let found =
-        candidates.filter(|dir| dir.is_absolute()).map(|dir| dir.join("criu")).find(|criu| criu.is_file());
+pub(super) fn probe() -> Result<PathBuf, HostProblem> {
+    let found = programs::candidates("criu", &["/usr/local/sbin", "/usr/sbin"]).next();
     let criu = found.ok_or("criu is not in PATH")?;
     let dir = std::env::temp_dir().join(format!("sandkeeper-criu-{}", uuid::Uuid::new_v4()));
     DirBuilder::new()
@@ -80,7 +79,7 @@ pub(super) fn probe() -> Result<PathBuf, String> {
         .map_err(|error| format!("cannot create {}: {error}", dir.display()))?;
     let result = save_and_restore(&criu, &dir);
     let _ = fs::remove_dir_all(&dir);
-    result.map(|()| criu).map_err(|error| error.to_string())
+    result.map(|()| criu).map_err(|error| error.to_string().into())
 }
 
 /// Starts a session's leader, as CRIU needs it. This thread loses its descriptors, which CRIU may be unable to save.
@@ -96,7 +95,9 @@ fn start_subject() -> io::Result<Child> {
     let mut command = Command::new("setsid");
     command.args(["sh", "-c", "exec sleep 300 >/dev/null"]).current_dir("/").env("LC_ALL", "C");
     let mut process = command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null()).spawn()?;
-    process.stdout.take().map(|mut output| io::copy(&mut output, &mut io::sink()));
+    if let Some(mut output) = process.stdout.take() {
+        let _ = io::copy(&mut output, &mut io::sink());
+    }
     Ok(process)
 }
 

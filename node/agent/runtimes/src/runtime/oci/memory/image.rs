@@ -68,6 +68,7 @@ pub(super) fn open(
     };
     std::thread::scope(|scope| {
         let unpacking = std::thread::Builder::new().spawn_scoped(scope, unpack)?;
+        // A write fails only if the unpacking has ended, whose own result is reported below.
         let read = memory::read(file, key, |chunk| drop(writer.write_all(chunk)));
         drop(writer);
         read.and(joined(unpacking).map_err(ReadError::Io))

@@ -23,19 +23,21 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use sandkeeper_agent_base::errors::SpecRefusal;
 use sandkeeper_agent_base::spec::{NetworkMode, SandboxSpec};
 use sandkeeper_agent_base::userns::IdMap;
 use sandkeeper_agent_shim::SandboxDir;
 use sandkeeper_agent_shim::cgroup::Hierarchy;
 use sandkeeper_agent_shim::container::Flavor;
 use sandkeeper_async::blocking;
+use sandkeeper_vocabulary::capabilities::{MACHINE_PREFIX, SAVE_MEMORY};
 use serde::{Deserialize, Serialize};
 use tokio::sync::Semaphore;
 
 pub use self::criu::{CRIU_ADVICE, check_criu};
 pub(super) use self::sockets::{disable_multipath, in_network_of};
 use super::Containers;
-use crate::runtime::SAVE_MEMORY;
+use crate::runtime::RuntimeFault;
 use crate::runtime::child_workload::Shims;
 use crate::runtime::container::class_of;
 
@@ -45,6 +47,8 @@ const MEMORY_IMAGE: &str = "memory.img";
 const MANIFEST_VERSION: u32 = 1;
 /// The name of the [`Manifest`] among CRIU's files.
 const MANIFEST: &str = "sandkeeper.json";
+/// The most saves and decryptions at once, for each CPU. See [`Saver::permits`].
+const SAVES_PER_CPU: usize = 2;
 /// Marks the directory of a container that can be saved.
 const SAVEABLE: &str = "saveable";
 /// The files that name a sandbox, in `/etc` and in its directory.
@@ -86,31 +90,33 @@ impl Manifest {
 #[derive(Debug)]
 pub(super) struct Saver {
     criu: PathBuf,
-    /// The feature of the agents that can restore what this one saves.
-    machine: String,
+    /// Names this host's CPU features and version of control groups. Only an agent that declares the same feature can
+    /// restore what this one saves.
+    machine_feature: String,
     /// Bounds the saves and the decryptions. Each has a copy of a container's memory in the page cache.
-    turns: Arc<Semaphore>,
+    permits: Arc<Semaphore>,
 }
 
 impl Saver {
     /// Checks the host by a save and a restore.
-    pub(super) async fn open(shims: &Shims, ids: IdMap) -> Result<Self, String> {
-        let refused = |why: &str| format!("--allow-save-memory {why}");
+    pub(super) async fn open(shims: &Shims, ids: IdMap) -> Result<Self, RuntimeFault> {
+        let refused = |why: &str| RuntimeFault::Containers(format!("--allow-save-memory {why}"));
         if ids != IdMap::Identity {
             return Err(refused("needs root, and cannot be combined with --userns"));
         }
         if shims.volumes.manager().is_none() || !shims.hierarchy.has_freezer() {
             return Err(refused("needs volumes and the cgroup freezer; run `sandkeeper doctor`"));
         }
-        let groups = if matches!(shims.hierarchy, Hierarchy::V2(_)) { "cgroup2" } else { "cgroup1" };
+        let cgroup_version = if matches!(shims.hierarchy, Hierarchy::V2(_)) { "cgroup2" } else { "cgroup1" };
         let probed = blocking(|| criu::probe().map(|criu| (criu, criu::cpu_name()))).await;
         let (criu, cpu) = probed.map_err(|why| refused(&format!("does not work: {why}; {CRIU_ADVICE}")))?;
-        let turns = Semaphore::new(2 * std::thread::available_parallelism().map_or(1, usize::from));
-        Ok(Self { criu, machine: format!("machine=criu,{cpu},{groups}"), turns: Arc::new(turns) })
+        let copies = SAVES_PER_CPU * std::thread::available_parallelism().map_or(1, usize::from);
+        let machine_feature = format!("{MACHINE_PREFIX}criu,{cpu},{cgroup_version}");
+        Ok(Self { criu, machine_feature, permits: Arc::new(Semaphore::new(copies)) })
     }
 
     pub(super) fn features(&self) -> [String; 2] {
-        [SAVE_MEMORY.to_owned(), self.machine.clone()]
+        [SAVE_MEMORY.to_owned(), self.machine_feature.clone()]
     }
 }
 
@@ -120,10 +126,10 @@ pub(super) fn is_saveable(dir: &SandboxDir) -> bool {
 }
 
 impl Containers {
-    fn saver(&self) -> Result<&Saver, String> {
-        self.saver.as_ref().ok_or_else(|| {
-            "saving memory needs an agent that was started with --allow-save-memory".to_owned()
-        })
+    fn saver(&self) -> Result<&Saver, SpecRefusal> {
+        self.saver
+            .as_ref()
+            .ok_or_else(|| "saving memory needs an agent that was started with --allow-save-memory".into())
     }
 
     /// Checks that the data directory can take this many more bytes of CRIU's files. The check blocks.
@@ -133,16 +139,16 @@ impl Containers {
     }
 
     /// Rejects a sandbox that this agent could not save.
-    pub(super) fn admit_saving(&self, sandbox: &SandboxSpec) -> Result<(), String> {
+    pub(super) fn admit_saving(&self, sandbox: &SandboxSpec) -> Result<(), SpecRefusal> {
         self.saver()?;
         if sandbox.network == NetworkMode::Host {
             return Err(
-                "--save-memory cannot be combined with the host's network; use --network bridge".to_owned()
+                "--save-memory cannot be combined with the host's network; use --network bridge".into()
             );
         }
         if class_of(sandbox, &self.programs)?.flavor == Flavor::Runsc {
             return Err(
-                "--save-memory does not work under gVisor; use a runtime class with crun or runc".to_owned()
+                "--save-memory does not work under gVisor; use a runtime class with crun or runc".into()
             );
         }
         Ok(())

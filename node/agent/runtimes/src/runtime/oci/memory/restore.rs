@@ -17,13 +17,13 @@ use sandkeeper_vm::memory::{Key, ReadError};
 use serde_json::Value;
 
 use super::{IDENTITY, MANIFEST, MEMORY_IMAGE, Manifest, SAVEABLE, SUPERVISOR, criu, image, mounts};
+use crate::runtime::RuntimeFault;
 use crate::runtime::container::inputs::Inputs;
 use crate::runtime::container::supervisor::program::MOUNT;
 use crate::runtime::container::supervisor::spec::ENVS_FILE;
 use crate::runtime::images::StartError;
 use crate::runtime::oci::{Containers, bundle};
 use crate::runtime::saved_container;
-use crate::runtime::{CreateError, RuntimeFault};
 
 impl Containers {
     /// Completes the description of a container with `--save-memory`. `environment` is that of its workload.
@@ -32,10 +32,11 @@ impl Containers {
         sandbox: &SandboxSpec,
         inputs: &Inputs,
         container: &mut ContainerSpec,
-        (config, environment): (&Value, &Value),
+        config: &Value,
+        environment: &Value,
         groups: &[Group],
     ) -> Result<(), StartError> {
-        let saver = self.saver().map_err(StartError::Here)?;
+        let saver = self.saver().map_err(StartError::here)?;
         let dir = self.shims.guards.dir(&sandbox.sandbox_id);
         let machine = inputs.machine.clone().ok_or("--save-memory needs a machine volume".to_owned())?;
         if !container.reports_start {
@@ -55,7 +56,7 @@ impl Containers {
         let variables: String = variables.flat_map(|variable| [variable, "\0"]).collect();
         let key = Key::from_slice(key).expect("a key has 32 bytes");
         let program = saver.criu.clone();
-        let _turn = saver.turns.acquire().await;
+        let _permit = saver.permits.acquire().await;
         let check = self.space_check();
         let prepared = blocking(move || {
             let files = dir.path().join(FILES);
@@ -79,6 +80,7 @@ impl Containers {
             ReadError::Damaged(_) => StartError::MemoryLost(error.to_string()),
             error => StartError::Here(error.to_string()),
         })?);
+        // A restored supervisor starts no workload, so it sends no report.
         container.reports_start = false;
         Ok(())
     }
@@ -93,20 +95,18 @@ impl Containers {
             return Ok(error);
         }
         let dir = self.shims.guards.dir(&sandbox.sandbox_id);
-        let looked = blocking(move || {
+        blocking(move || {
             let has_shim = dir.read_process().is_ok_and(|shim| shim.is_some());
-            saved_container::cancel_restore(&dir).map(|cancelled| has_shim.then_some(cancelled))
-        });
-        Ok(match looked.await? {
-            None => error,
-            Some(true) => StartError::Here(format!("cannot restore the saved memory: {}", reason_of(error))),
-            Some(false) => StartError::MemoryConsumed(reason_of(error)),
+            let is_unconsumed = saved_container::cancel_restore(&dir)?;
+            Ok(match (has_shim, is_unconsumed) {
+                // The start has failed before the restore could begin.
+                (false, _) => error,
+                (true, true) => StartError::Here(format!("cannot restore the saved memory: {error}")),
+                (true, false) => StartError::MemoryConsumed(error.to_string()),
+            })
         })
+        .await
     }
-}
-
-fn reason_of(error: StartError) -> String {
-    CreateError::from(error).to_string()
 }
 
 /// The files in the sandbox's directory that replace those of the saved container. It keeps its edits to a file whose

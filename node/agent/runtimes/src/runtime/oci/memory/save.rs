@@ -39,9 +39,9 @@ fn failed(fault: FileFault) -> io::Error {
 impl Containers {
     /// See [`crate::runtime::Suspension::save`].
     pub(in crate::runtime) async fn save(self: Arc<Self>, sandbox_id: String) -> io::Result<()> {
-        let turn = Arc::clone(&self.saver().map_err(io::Error::other)?.turns).acquire_owned().await;
+        let permit = Arc::clone(&self.saver().map_err(io::Error::other)?.permits).acquire_owned().await;
         blocking(move || {
-            let _turn = turn;
+            let _permit = permit;
             let dir = self.shims.guards.dir(&sandbox_id);
             let lock = FreezerLock::take(&dir).map_err(failed)?;
             let spec = dir.read_spec()?.ok_or(ErrorKind::NotFound)?;
@@ -106,8 +106,11 @@ impl Containers {
             if !freezer.is_frozen()? {
                 return Err(io::Error::other("it was stopped meanwhile"));
             }
-            saved_container::record(dir, SavedMemory { machine: saver.machine.clone(), key: *key.as_bytes() })
-                .map_err(failed)
+            saved_container::record(
+                dir,
+                SavedMemory { machine: saver.machine_feature.clone(), key: *key.as_bytes() },
+            )
+            .map_err(failed)
         };
         let written = write();
         let _ = files::remove(&files);
@@ -188,6 +191,7 @@ fn dump(
     for path in watchable(pid)? {
         command.arg("--irmap-scan-path").arg(path);
     }
+    // CRIU holds the lock as its standard input, so the lock lasts even if this agent dies meanwhile.
     criu::run(command.stdin(lock.0.try_clone()?), &dir.path().join(LOG), DUMP_TIMEOUT)
         .map_err(|error| dump.explain(error))?;
     dump.make_restorable()?;

@@ -60,7 +60,11 @@ pub(super) fn reset_outside(pid: i32, members: &[Pid]) -> io::Result<()> {
         // A zombie has no descriptors.
         let files = Process::new(member.as_raw_nonzero().get()).and_then(|process| process.fd());
         for file in files.into_iter().flatten().flatten() {
-            if matches!(file.target, FDTarget::Socket(inode) if inodes.remove(&inode)) {
+            if let FDTarget::Socket(inode) = file.target
+                && inodes.contains(&inode)
+            {
+                // Several descriptors may share a socket, which needs only one reset.
+                inodes.remove(&inode);
                 let socket =
                     pidfd_getfd(pidfd_open(member, PidfdFlags::empty())?, file.fd, PidfdGetfdFlags::empty())?;
                 rustix::net::connect_unspec(socket)?;

@@ -12,7 +12,7 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use sandkeeper_agent_shim::runner::protocol::{
     Action, FILES_BYTES, Limits, NewFile, Report, Request, Run, Setup,
 };
-use sandkeeper_agent_shim::{Outcome, receive_any, send};
+use sandkeeper_agent_shim::{Outcome, receive, send};
 use serde::de::DeserializeOwned;
 use tokio_util::sync::CancellationToken;
 
@@ -26,7 +26,10 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(10);
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A pipe that a run writes to, and the destination of its data.
-type Sink<'a> = (PipeReader, &'a mut dyn Write);
+pub struct Sink<'a> {
+    pub pipe: PipeReader,
+    pub destination: &'a mut dyn Write,
+}
 
 /// Where a run writes what counts towards its output limit.
 pub struct Outputs<'a> {
@@ -44,6 +47,12 @@ pub struct Measured {
     pub output_bytes: u64,
 }
 
+/// A run that has ended.
+pub struct Completed {
+    pub measured: Measured,
+    /// The files to collect, by path.
+    pub files: Vec<(String, File)>,
+}
 /// A runner. It exits when this is dropped.
 pub struct Runner<'a> {
     socket: UnixStream,
@@ -101,8 +110,7 @@ impl<'a> Runner<'a> {
         response::<Report>(&socket).and_then(|_| until_closed(&socket)).map(drop)
     }
 
-    /// Runs a command with `files` as its streams, and also returns the files to collect. It is killed once `stop` is
-    /// cancelled. An error is not the command's fault.
+    /// Runs a command with `files` as its streams. It is killed once `stop` is cancelled. An error is not the command's fault.
     pub fn run(
         &self,
         run: &Run,
@@ -110,17 +118,17 @@ impl<'a> Runner<'a> {
         Outputs { mut pipes, file }: Outputs<'_>,
         mut clock: Clock<'_>,
         stop: Option<&CancellationToken>,
-    ) -> io::Result<(Measured, Vec<(String, File)>)> {
+    ) -> io::Result<Completed> {
         let limits = &run.limits;
         let groups = self.groups.create(&run.limits)?;
         // The command could reopen a pipe, and take the data that `poll` has announced.
-        pipes.iter().try_for_each(|(pipe, _)| rustix::io::ioctl_fionbio(pipe, true))?;
+        pipes.iter().try_for_each(|sink| rustix::io::ioctl_fionbio(&sink.pipe, true))?;
         let socket = self.request(Action::Run(run.clone().into()), &groups, &files)?;
         drop(files);
         let began = Instant::now();
         let mut checked = Instant::now();
         let counters = &groups.counters;
-        let most = limits.output.unwrap_or(u64::MAX);
+        let max_output = limits.output.unwrap_or(u64::MAX);
         let mut piped = 0;
         let mut written = 0;
         let mut report = Report::default();
@@ -128,7 +136,7 @@ impl<'a> Runner<'a> {
         let mut is_overdue = false;
         let mut was_thrashing = false;
         let outcome = loop {
-            let sinks: &mut [Sink<'_>] = if piped > most { &mut [] } else { &mut pipes };
+            let sinks: &mut [Sink<'_>] = if piped > max_output { &mut [] } else { &mut pipes };
             if report.outcome.is_none() && wait(&socket, sinks)? {
                 report = response(&socket)?;
                 report.cpu_time = counters.cpu_time().unwrap_or(report.cpu_time);
@@ -163,7 +171,7 @@ impl<'a> Runner<'a> {
             }
             if is_out_of_time
                 || was_thrashing
-                || piped + written > most
+                || piped + written > max_output
                 || stop.is_some_and(CancellationToken::is_cancelled)
             {
                 socket.shutdown(Shutdown::Write)?;
@@ -186,7 +194,8 @@ impl<'a> Runner<'a> {
         };
         let wall_time = report.wall_time;
         let output_bytes = piped + written;
-        Ok((Measured { outcome, wall_time, lost_time, used, output_bytes }, until_closed(&socket)?))
+        let measured = Measured { outcome, wall_time, lost_time, used, output_bytes };
+        Ok(Completed { measured, files: until_closed(&socket)? })
     }
 
     /// Whether the kernel has killed a process at the memory limit of the run or of its sandbox.
@@ -204,7 +213,7 @@ impl<'a> Runner<'a> {
 
 /// Waits briefly for output or a report. Returns whether a report has arrived.
 fn wait(socket: &UnixStream, sinks: &[Sink<'_>]) -> io::Result<bool> {
-    let sources = [socket.as_fd()].into_iter().chain(sinks.iter().map(|(pipe, _)| pipe.as_fd()));
+    let sources = [socket.as_fd()].into_iter().chain(sinks.iter().map(|sink| sink.pipe.as_fd()));
     let mut sources: Vec<_> = sources.map(|source| PollFd::from_borrowed_fd(source, PollFlags::IN)).collect();
     rustix::io::retry_on_intr(|| poll(&mut sources, Timespec::try_from(CHECK_INTERVAL).ok().as_ref()))?;
     Ok(!sources[0].revents().is_empty())
@@ -214,10 +223,10 @@ fn wait(socket: &UnixStream, sinks: &[Sink<'_>]) -> io::Result<bool> {
 fn copy(sinks: &mut [Sink<'_>]) -> io::Result<[u64; 2]> {
     let mut buffer = vec![0; 64 * 1024];
     let mut copied = [0; 2];
-    for ((pipe, sink), copied) in sinks.iter_mut().zip(&mut copied) {
+    for (Sink { pipe, destination }, copied) in sinks.iter_mut().zip(&mut copied) {
         match pipe.read(&mut buffer) {
             Ok(count) => {
-                sink.write_all(&buffer[..count])?;
+                destination.write_all(&buffer[..count])?;
                 *copied = count as u64;
             }
             Err(error) if error.kind() == ErrorKind::WouldBlock => {}
@@ -228,18 +237,18 @@ fn copy(sinks: &mut [Sink<'_>]) -> io::Result<[u64; 2]> {
 }
 
 fn response<T: DeserializeOwned>(socket: &UnixStream) -> io::Result<T> {
-    let received = receive_any::<Result<T, String>>(socket)?;
+    let received = receive::<Result<T, String>>(socket)?;
     received
         .ok_or_else(|| io::Error::other("the sandbox has ended, or has run out of memory"))?
-        .0
+        .message
         .map_err(io::Error::other)
 }
 
 /// Waits until nothing of a request is left, and returns the files that it has sent.
 fn until_closed(socket: &UnixStream) -> io::Result<Vec<(String, File)>> {
     let mut collected = Vec::new();
-    while let Some((path, mut files)) = receive_any(socket)? {
-        collected.extend(files.pop().map(|file| (path, file.into())));
+    while let Some(mut received) = receive(socket)? {
+        collected.extend(received.files.pop().map(|file| (received.message, file.into())));
     }
     Ok(collected)
 }

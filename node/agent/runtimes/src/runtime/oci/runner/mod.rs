@@ -18,6 +18,7 @@ use sandkeeper_agent_base::causes::with_causes;
 use sandkeeper_agent_base::overlay::open_read_only;
 use sandkeeper_agent_base::spec::NetworkMode;
 use sandkeeper_agent_base::userns::IdMap;
+use sandkeeper_agent_settings::DEFAULT_CLASS;
 use sandkeeper_agent_shim::cgroup::Group;
 use sandkeeper_agent_shim::container::Flavor;
 use sandkeeper_agent_shim::enter::Host;
@@ -29,11 +30,10 @@ use tokio::process::Command;
 use tokio::runtime::Handle;
 use tokio_util::sync::CancellationToken;
 
-pub use self::client::{Measured, Outputs, Runner};
+pub use self::client::{Completed, Measured, Outputs, Runner, Sink};
 pub use self::clock::{Clock, Delay};
 use self::groups::Parents;
 use super::Containers;
-use crate::config::DEFAULT_CLASS;
 use crate::runtime::CreateError;
 use crate::runtime::container::init_layer;
 use crate::runtime::container::user::User;
@@ -90,15 +90,10 @@ impl Containers {
         let bundle: Spec = serde_json::from_slice(&fs::read(dir.oci_config())?)?;
         let process = bundle.process().clone().unwrap_or_default();
         let variables = || process.env().iter().flatten().filter_map(|entry| entry.split_once('='));
+        // If the supervisor is process 1, the workload's variables and user are in its encoded configuration.
         let (mut envs, mut ids) = if container.reports_start {
             let config = supervisor::decode(variables().map(|(name, value)| (name.into(), value.into())))?;
-            (
-                config.envs,
-                config
-                    .user
-                    .map(|user| user.uid.to_string() + ":" + &user.gid.to_string())
-                    .unwrap_or_default(),
-            )
+            (config.envs, config.user.map(|user| format!("{}:{}", user.uid, user.gid)).unwrap_or_default())
         } else {
             let envs = variables().map(|(name, value)| (name.to_owned(), value.to_owned())).collect();
             (envs, format!("{}:{}", process.user().uid(), process.user().gid()))
@@ -135,11 +130,12 @@ impl Containers {
             ))),
             seccomp: self.seccomp.clone(),
         };
-        let mut bound = init_layer::binds(dir.path(), &spec.sandbox, true);
-        bound.retain(|(source, path)| path.starts_with("/etc/") && source.exists());
-        let bound = bound.into_iter().map(|(source, path)| (source, path.to_owned())).collect();
+        let mut binds = init_layer::binds(dir.path(), &spec.sandbox, true);
+        binds.retain(|bind| bind.destination.starts_with("/etc/") && bind.source.exists());
+        let bound = binds.into_iter().map(|bind| (bind.source, bind.destination.to_owned())).collect();
         let copy = self.supervisors.current().map_err(|fault| io::Error::other(with_causes(&fault)))?;
         let copy = self.supervisors.path(&copy);
+        // Compiled programs are cached across sandboxes, so the sandbox's identity must not enter their key.
         let mut shared = setup.envs.clone();
         shared.retain(|name, _| name != "HOSTNAME" && !name.starts_with("SANDKEEPER_"));
         let root = (container.image_layers(), &spec.sandbox.command, &spec.sandbox.args);

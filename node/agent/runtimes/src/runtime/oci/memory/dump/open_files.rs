@@ -49,17 +49,17 @@ fn check_file(path: &Path, remap: Option<&Remap>) -> io::Result<()> {
     // CRIU opens files before it creates threads.
     let parts: Vec<_> = path.iter().map(OsStr::as_bytes).collect();
     if matches!(parts[..], [b"/", b"proc", process, b"task", thread, ..] if process != thread) {
-        return Err(Obstacle::FileOfThread { path: shown(path) }.into());
+        return Err(Obstacle::FileOfThread { path: printable_path(path) }.into());
     }
     let Some(remap) = remap else { return Ok(()) };
     // CRIU recreates the name for a moment, and would follow a link out of the container.
     let directory = nearest_directory(path)?;
     if directory.canonicalize()? != directory {
-        return Err(Obstacle::Moved { path: shown(path) }.into());
+        return Err(Obstacle::Moved { path: printable_path(path) }.into());
     }
     // CRIU has removed its link again. Only its archive of a tmpfs still has that.
     if remap.kind == LINKED && statfs(directory)?.filesystem_type() != TMPFS_MAGIC {
-        return Err(Obstacle::HardLink { path: shown(path) }.into());
+        return Err(Obstacle::HardLink { path: printable_path(path) }.into());
     }
     Ok(())
 }
@@ -67,7 +67,7 @@ fn check_file(path: &Path, remap: Option<&Remap>) -> io::Result<()> {
 /// CRIU would follow a link, and watch its target.
 fn check_watch(watch: &Watch) -> Result<(), Obstacle> {
     let path = as_path(&watch.file.path);
-    if path.is_symlink() { Err(Obstacle::WatchedLink { path: shown(path) }) } else { Ok(()) }
+    if path.is_symlink() { Err(Obstacle::WatchedLink { path: printable_path(path) }) } else { Ok(()) }
 }
 
 fn check_socket(socket: &UnixSocket) -> io::Result<()> {
@@ -82,7 +82,7 @@ fn check_socket(socket: &UnixSocket) -> io::Result<()> {
     } else {
         path.metadata().is_ok_and(|file| file.file_type().is_socket())
     };
-    if can_bind { Ok(()) } else { Err(Obstacle::Moved { path: shown(&path) }.into()) }
+    if can_bind { Ok(()) } else { Err(Obstacle::Moved { path: printable_path(&path) }.into()) }
 }
 
 /// The directory below which CRIU can create the rest of a deleted path.
@@ -90,7 +90,7 @@ fn nearest_directory(path: &Path) -> Result<&Path, Obstacle> {
     let is_missing =
         |path: &Path| path.symlink_metadata().is_err_and(|error| error.kind() == ErrorKind::NotFound);
     let nearest = path.ancestors().skip(1).find(|ancestor| !is_missing(ancestor));
-    nearest.filter(|nearest| nearest.is_dir()).ok_or_else(|| Obstacle::Moved { path: shown(path) })
+    nearest.filter(|nearest| nearest.is_dir()).ok_or_else(|| Obstacle::Moved { path: printable_path(path) })
 }
 
 /// Stops at a NUL, so an abstract socket's address is empty.
@@ -98,6 +98,6 @@ fn as_path(bytes: &[u8]) -> &Path {
     Path::new(OsStr::from_bytes(bytes.split(|byte| *byte == 0).next().unwrap_or_default()))
 }
 
-fn shown(path: &Path) -> String {
+fn printable_path(path: &Path) -> String {
     printable(&path.to_string_lossy())
 }
