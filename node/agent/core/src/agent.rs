@@ -14,10 +14,10 @@ use sandkeeper_agent_base::spec::{EgressPlan, NetworkMode};
 use sandkeeper_agent_base::table::{Phase, Sandbox, Table};
 use sandkeeper_agent_images::cluster_client::ClusterClient;
 use sandkeeper_agent_jobs::Jobs;
-use sandkeeper_agent_runtimes::config::{AgentConfig, OnPressure, StoreAccess};
 use sandkeeper_agent_runtimes::pressure::Gauge;
 use sandkeeper_agent_runtimes::readiness::Marks;
 use sandkeeper_agent_runtimes::runtime::{Exited, Recovered, Runtime};
+use sandkeeper_agent_settings::{AgentConfig, OnPressure, StoreAccess};
 use sandkeeper_async::try_blocking;
 use sandkeeper_failpoints::{Bug, planted};
 use sandkeeper_proto::v1;
@@ -39,7 +39,7 @@ use crate::store_relay::StoreRelay;
 use crate::wire;
 
 /// The most messages that the loop handles before it reports to the leader.
-const BATCH: usize = 256;
+const MAX_BATCH: usize = 256;
 /// The longest sleep while a sandbox has a deadline. Timers stop while the host is suspended, but deadlines do not.
 const LONGEST_SLEEP: Duration = Duration::from_secs(1);
 /// The interval between scans for leftovers.
@@ -79,7 +79,7 @@ async fn run(
 ) -> Result<(), AgentError> {
     let mut state = first_state(&config, &ledger);
     let marks = Marks::new(&config.data_dir);
-    let probed = resume(&mut state.table, runtime.recover().await?, &marks).await?;
+    let probes = resume(&mut state.table, runtime.recover().await?, &marks).await?;
     runtime.volumes().recovered();
     tracing::info!(
         agent_id = config.agent_id,
@@ -98,7 +98,9 @@ async fn run(
     if let Some(images) = runtime.images() {
         images.connect(cluster.clone());
     }
-    if let (StoreAccess::Relay, Some(volumes)) = (config.volumes.store_access, runtime.volumes().manager()) {
+    if config.volumes.store_access == StoreAccess::Relay
+        && let Some(volumes) = runtime.volumes().manager()
+    {
         volumes.relay_through(Arc::new(StoreRelay::new(config.agent_id.clone(), cluster.clone())));
     }
     let jobs = Arc::new(Jobs::open(&config, cluster).await);
@@ -127,7 +129,7 @@ async fn run(
         activity: activity.clone(),
         jobs: Arc::clone(&jobs),
     });
-    executor.perform(probed).await?;
+    executor.perform(probes).await?;
     for sandbox_id in runtime.frozen().await {
         let actions = plan(&executor.state, &Input::FoundFrozen { sandbox_id }, BootTime::now());
         executor.perform(actions).await?;
@@ -216,27 +218,26 @@ async fn resume(
     if planted(Bug::AgentFromZero) {
         return Ok(Vec::new());
     }
-    let there = |one: &Recovered| (one.order.spec.sandbox_id.clone(), one.order.spec.generation);
-    let there = recovered.iter().map(there).collect();
+    let specs = recovered.iter().map(|sandbox| &sandbox.order.spec);
+    let generations = specs.map(|spec| (spec.sandbox_id.clone(), spec.generation)).collect();
     let marks = marks.clone();
-    let ready = try_blocking(move || marks.recover(&there)).await;
+    let ready = try_blocking(move || marks.recover(&generations)).await;
     let ready = ready.unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()))?;
-    let mut probed = Vec::new();
-    for Recovered { order, phase, expired, lease_over } in recovered {
+    let mut probes = Vec::new();
+    for Recovered { order, mut phase, expired, lease_over } in recovered {
         let unready = order.spec.readiness.is_some() && !ready.contains(&order.spec.sandbox_id);
         let mut sandbox = Sandbox::starting(order.clone(), BootTime::now());
         // Its rules may have changed since its start, and their secrets were only in memory.
         if order.spec.network != NetworkMode::Host {
             sandbox.egress.enforced = EgressPlan::UNKNOWN;
         }
-        let mut phase = phase;
         if unready && phase == Phase::Running {
             phase = Phase::Probing;
-            probed.push(Action::Probe { order, until: sandbox.start_by });
+            probes.push(Action::Probe { order, until: sandbox.start_by });
         }
         table.put(Sandbox { guarded: sandbox.order.lease, phase, expired, lease_over, ..sandbox });
     }
-    Ok(probed)
+    Ok(probes)
 }
 
 fn first_state(config: &AgentConfig, ledger: &Ledger) -> State {
@@ -264,19 +265,19 @@ struct Loop {
 
 impl Loop {
     async fn run(&mut self, token: &CancellationToken) -> Result<(), AgentError> {
-        let mut messages = Vec::with_capacity(BATCH);
+        let mut messages = Vec::with_capacity(MAX_BATCH);
         loop {
             let sleep = self.time_to_deadline();
             let reports_due = OptionFuture::from(self.executor.reports_due.map(sleep_until));
             tokio::select! {
                 () = token.cancelled() => return Ok(()),
-                _ = self.mailbox.recv_many(&mut messages, BATCH) => {
+                _ = self.mailbox.recv_many(&mut messages, MAX_BATCH) => {
                     // Exits come first, or the exit of one generation could be handled after the next has started.
                     while let Ok(exited) = self.exited.try_recv() {
                         self.handle_exit(exited).await?;
                     }
                     for message in messages.drain(..) {
-                        self.take(message).await?;
+                        self.handle_message(message).await?;
                     }
                 }
                 Some(exited) = self.exited.recv() => self.handle_exit(exited).await?,
@@ -304,7 +305,7 @@ impl Loop {
         self.executor.perform(actions).await
     }
 
-    async fn take(&mut self, message: Message) -> Result<(), AgentError> {
+    async fn handle_message(&mut self, message: Message) -> Result<(), AgentError> {
         let now = BootTime::now();
         match message {
             Message::Opened { session, link } => {
@@ -375,7 +376,7 @@ impl Loop {
                 let Some(mut command) = wire::command(session, message, received, heard, cluster_id) else {
                     return Ok(());
                 };
-                command.body.judge(|spec| self.runtime.admit(spec));
+                command.body.check_admission(|spec| self.runtime.admit(spec));
                 cause.scope(self.plan(Input::Command(command), received)).await
             }
         }

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use sandkeeper_agent_base::metrics;
-use sandkeeper_agent_runtimes::config::{AgentConfig, RuntimeConfig};
+use sandkeeper_agent_settings::{AgentConfig, RuntimeConfig};
 use sandkeeper_enrolment::{Enrolment, Renewal};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
@@ -21,16 +21,21 @@ pub struct ControlNodes {
     pub(crate) directory: Directory,
 }
 
+/// The result of [`ControlNodes::start`].
+pub struct Started {
+    pub control_nodes: ControlNodes,
+    /// They keep the certificate and the addresses current, until this set is dropped.
+    pub tasks: JoinSet<()>,
+}
 impl ControlNodes {
-    /// Loads or obtains the certificate, and starts the tasks that keep it and the addresses current. They end when the
-    /// set is dropped. Returns `None` if `token` is cancelled first.
+    /// Loads or obtains the certificate, and starts the tasks that keep it and the addresses current. Returns
+    /// `None` if `token` is cancelled first.
     pub async fn start(
         config: &AgentConfig,
         token: &CancellationToken,
-    ) -> Result<Option<(Self, JoinSet<()>)>, AgentError> {
+    ) -> Result<Option<Started>, AgentError> {
         let mut tasks = JoinSet::new();
-        let (directory, look_up) = Directory::new(config.servers.clone(), token.child_token());
-        tasks.spawn(look_up);
+        let directory = Directory::start(config.servers.clone(), token.child_token(), &mut tasks);
         if config.remember_servers {
             tasks.spawn(directory.clone().remember(config.data_dir.join(REMEMBERED), config.servers.clone()));
         }
@@ -51,7 +56,7 @@ impl ControlNodes {
             credentials = Some(loaded);
         }
         let connections = Arc::new(Connections::new(STREAMS_PER_CONNECTION, credentials));
-        Ok(Some((Self { connections, directory }, tasks)))
+        Ok(Some(Started { control_nodes: Self { connections, directory }, tasks }))
     }
 }
 

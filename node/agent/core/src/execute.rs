@@ -10,6 +10,7 @@ mod evict;
 mod job;
 mod meter;
 mod probe;
+mod remove;
 mod report;
 mod resize;
 mod shutdown;
@@ -24,7 +25,7 @@ use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use sandkeeper_agent_activity::Activity;
 use sandkeeper_agent_base::ledger::{Ledger, LedgerError};
-use sandkeeper_agent_base::table::Phase;
+use sandkeeper_agent_base::table::{Phase, Sandbox};
 use sandkeeper_agent_jobs::Jobs;
 use sandkeeper_agent_runtimes::history::Histories;
 use sandkeeper_agent_runtimes::readiness::Marks;
@@ -40,7 +41,6 @@ use tokio_util::task::TaskTracker;
 
 use self::job::Job;
 use self::meter::Meter;
-use self::probe::update_marks;
 use self::suspend::Tracked;
 use crate::error::AgentError;
 use crate::mailbox::{Link, Message};
@@ -52,8 +52,8 @@ use crate::wire;
 /// How long runtime calls may continue during shutdown.
 const LATE_CALLS: Duration = Duration::from_secs(4);
 /// The initial and maximum backoff after a failed runtime call.
-const FIRST_PAUSE: Duration = Duration::from_millis(200);
-const LONGEST_PAUSE: Duration = Duration::from_secs(10);
+const FIRST_RETRY_DELAY: Duration = Duration::from_millis(200);
+const LONGEST_RETRY_DELAY: Duration = Duration::from_secs(10);
 
 /// Retries `call` until it succeeds.
 async fn retry<F: Future<Output = Result<(), RuntimeFault>>>(
@@ -61,7 +61,7 @@ async fn retry<F: Future<Output = Result<(), RuntimeFault>>>(
     sandbox_id: &str,
     call: impl Fn() -> F,
 ) {
-    let mut backoff = Backoff::new(FIRST_PAUSE, LONGEST_PAUSE);
+    let mut backoff = Backoff::new(FIRST_RETRY_DELAY, LONGEST_RETRY_DELAY);
     while let Err(fault) = call().await {
         tracing::error!(
             sandbox_id,
@@ -215,50 +215,21 @@ impl Executor {
             }
             self.meter.observe(&self.state.table, &action);
             self.state.apply(&action);
-            self.perform_outside(action);
+            self.start_side_effects(action);
         }
         Ok(())
     }
 
     /// Starts the side effects of an action that are not awaited.
-    fn perform_outside(&mut self, action: Action) {
+    fn start_side_effects(&mut self, action: Action) {
         match action {
             Action::Forget { session } => self.close(session),
             Action::Close { session, reason } => {
                 tracing::warn!(session, server = self.server(session), reason, "session closed");
                 self.close(session);
             }
-            Action::Put(sandbox) => {
-                self.publish_frozen(&sandbox);
-                self.histories.observe(&sandbox);
-                self.repeat_probe(&sandbox);
-                let sandbox_id = &sandbox.order.spec.sandbox_id;
-                if matches!(sandbox.phase, Phase::Exited { .. } | Phase::Failed(_)) {
-                    self.end_reading(sandbox_id);
-                }
-                if matches!(sandbox.phase, Phase::Exited { saved_memory: Some(_), .. }) {
-                    self.saved.insert(sandbox_id.clone());
-                }
-                if sandbox.phase != Phase::Probing {
-                    self.end_probing(sandbox_id);
-                }
-            }
-            Action::Drop { sandbox_id } => {
-                self.end_reading(&sandbox_id);
-                self.end_probing(&sandbox_id);
-                self.freezes.remove(&sandbox_id);
-                self.deliveries.remove(&sandbox_id);
-                self.tracked.remove(&sandbox_id);
-                self.histories.remove(&sandbox_id);
-                self.repeated_probes.remove(&sandbox_id);
-                self.jobs.remove(&sandbox_id);
-                self.saved.remove(&sandbox_id);
-                self.build_logs.remove(&sandbox_id);
-                self.activity.iter().for_each(|activity| activity.forget(&sandbox_id));
-                if let Some(networks) = self.runtime.networks() {
-                    networks.forget_egress(&sandbox_id);
-                }
-            }
+            Action::Put(sandbox) => self.follow_change(&sandbox),
+            Action::Drop { sandbox_id } => self.forget(&sandbox_id),
             Action::Create(order) => {
                 // The previous generation's log has ended.
                 self.end_reading(&order.spec.sandbox_id);
@@ -276,55 +247,7 @@ impl Executor {
                 });
             }
             Action::Remove { sandbox_id, grace, shut_down } => {
-                let runtime = Arc::clone(&self.runtime);
-                let grace = grace.unwrap_or(self.grace);
-                let probed = self
-                    .state
-                    .table
-                    .get(&sandbox_id)
-                    .is_none_or(|sandbox| sandbox.order.spec.readiness.is_some());
-                let marks = probed.then(|| self.marks.clone());
-                let save = self.saves.remove(&sandbox_id).filter(|returned| !returned.is_cancelled());
-                let discards = self.discards.remove(&sandbox_id);
-                let sandbox = self.state.table.get(&sandbox_id);
-                let is_recorded = sandbox.is_none_or(|sandbox| sandbox.order.spec.records_activity());
-                let activity = self.activity.clone().filter(|_| is_recorded);
-                let is_frozen = sandbox.is_some_and(|sandbox| sandbox.freeze.may_be_frozen());
-                let shut_down = shut_down && !grace.is_zero() && save.is_none();
-                let is_saved = self.saved.remove(&sandbox_id);
-                self.spawn(async move {
-                    // The next generation has its files in the same place.
-                    if let Some(discards) = discards {
-                        discards.close();
-                        discards.wait().await;
-                    }
-                    // A save must not outlive its generation. Stopping the sandbox cuts it short.
-                    if let Some(returned) = save {
-                        retry("stop a sandbox", &sandbox_id, || runtime.end(&sandbox_id, grace)).await;
-                        returned.cancelled().await;
-                    }
-                    let remove = |grace| {
-                        let runtime = &*runtime;
-                        let sandbox_id = &sandbox_id;
-                        retry("remove a sandbox", sandbox_id, move || runtime.remove(sandbox_id, grace))
-                    };
-                    let removal = Box::pin(async {
-                        if shut_down {
-                            shutdown::before(remove, &*runtime, &sandbox_id, grace, is_frozen).await;
-                        } else {
-                            remove(grace).await;
-                        }
-                    });
-                    match activity {
-                        Some(activity) => activity.retain(&*runtime, &sandbox_id, is_saved, removal).await,
-                        None => removal.await,
-                    }
-                    if let Some(marks) = marks {
-                        let id = sandbox_id.clone();
-                        update_marks(move || marks.clear(&id)).await;
-                    }
-                    Some(Input::Removed { sandbox_id })
-                });
+                self.remove(sandbox_id, grace.unwrap_or(self.grace), shut_down)
             }
             Action::Instruct { sandbox_id, expires_at, lease } => {
                 self.runtime.instruct(&sandbox_id, expires_at, lease);
@@ -386,10 +309,9 @@ impl Executor {
             }
             Action::ApplyVolumePlan { source, plan } => self.apply_volume_plan(source, plan),
             Action::KeepLayer { sandbox_id, generation } => {
-                self.runtime
-                    .layers()
-                    .iter()
-                    .for_each(|layers| layers.keep(LayerId::new(&sandbox_id, generation)));
+                if let Some(layers) = self.runtime.layers() {
+                    layers.keep(LayerId::new(&sandbox_id, generation));
+                }
             }
             Action::ApplyLayerPlan(plan) => self.apply_layer_plan(plan),
             Action::Track { .. }
@@ -402,6 +324,42 @@ impl Executor {
         }
     }
 
+    /// Brings a sandbox's tunnels, history, probes and log readers in line with its new entry in the table.
+    fn follow_change(&mut self, sandbox: &Sandbox) {
+        self.publish_frozen(sandbox);
+        self.histories.observe(sandbox);
+        self.repeat_probe(sandbox);
+        let sandbox_id = &sandbox.order.spec.sandbox_id;
+        if matches!(sandbox.phase, Phase::Exited { .. } | Phase::Failed(_)) {
+            self.end_reading(sandbox_id);
+        }
+        if matches!(sandbox.phase, Phase::Exited { saved_memory: Some(_), .. }) {
+            self.saved.insert(sandbox_id.clone());
+        }
+        if sandbox.phase != Phase::Probing {
+            self.end_probing(sandbox_id);
+        }
+    }
+
+    /// Drops all that is kept for a sandbox that has left the table, which cancels its tasks.
+    fn forget(&mut self, sandbox_id: &str) {
+        self.end_reading(sandbox_id);
+        self.end_probing(sandbox_id);
+        self.freezes.remove(sandbox_id);
+        self.deliveries.remove(sandbox_id);
+        self.tracked.remove(sandbox_id);
+        self.histories.remove(sandbox_id);
+        self.repeated_probes.remove(sandbox_id);
+        self.jobs.remove(sandbox_id);
+        self.saved.remove(sandbox_id);
+        self.build_logs.remove(sandbox_id);
+        if let Some(activity) = &self.activity {
+            activity.forget(sandbox_id);
+        }
+        if let Some(networks) = self.runtime.networks() {
+            networks.forget_egress(sandbox_id);
+        }
+    }
     fn apply_volume_plan(&mut self, source: PlanSource, plan: v1::VolumePlan) {
         // Only a welcomed session is obeyed, so the cluster is known.
         let cluster_id = self.state.fence.cluster_id.as_deref().unwrap_or_default();

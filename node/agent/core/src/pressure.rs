@@ -13,7 +13,7 @@ use sandkeeper_agent_base::metrics;
 use sandkeeper_agent_base::spec::SandboxSpec;
 use sandkeeper_agent_jobs::Jobs;
 use sandkeeper_agent_runtimes::pressure::{
-    Demand, Gauge, Generation, Growth, KernelKills, Resource, Shortage,
+    Culprit, Demand, Gauge, Generation, Growth, KernelKills, Resource, Shortage,
 };
 use sandkeeper_agent_runtimes::runtime::Runtime;
 use sandkeeper_async::Backoff;
@@ -23,18 +23,18 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::mailbox::{Message, Resident};
 
 /// The interval between checks while a victim ends, and while its resources come back.
-const STEP: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// How long a victim may take to end, and its files to be deleted.
 const EVICTION_TIMEOUT: Duration = Duration::from_secs(60);
-/// The same when memory is short.
+/// Replaces [`EVICTION_TIMEOUT`] when memory is short, because no files are deleted then.
 const KILL_TIMEOUT: Duration = Duration::from_secs(5);
 /// The longest interval between attempts to find the disk.
 const LONGEST_RETRY: Duration = Duration::from_hours(1);
 /// How long reclaiming caches may delay an eviction.
 const RECLAIM_TIME: Duration = Duration::from_secs(5);
-/// After a search without a victim, the next waits this many times its duration, and at least [`PAUSE`].
-const PAUSE_FACTOR: u32 = 10;
-const PAUSE: Duration = Duration::from_secs(1);
+/// After a search without a victim, the next waits this many times its duration, and at least [`BASE_DELAY`].
+const SEARCH_DELAY_FACTOR: u32 = 10;
+const BASE_DELAY: Duration = Duration::from_secs(1);
 
 /// A way to end a shortage.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -90,6 +90,12 @@ enum Outcome {
     NoVictim,
 }
 
+/// The result of one check of a resource.
+struct Reading {
+    is_short: bool,
+    /// The time until the next check.
+    interval: Duration,
+}
 /// Watches one resource.
 pub(crate) struct Monitor {
     pub(crate) gauge: Gauge,
@@ -106,7 +112,7 @@ impl Monitor {
     /// Never returns.
     pub(crate) async fn run(mut self) {
         let resource = self.gauge.resource;
-        let mut backoff = Backoff::new(PAUSE, LONGEST_RETRY);
+        let mut backoff = Backoff::new(BASE_DELAY, LONGEST_RETRY);
         metrics::count_evictions(resource.name(), 0);
         while !self.gauge.locate(&*self.runtime).await {
             tracing::warn!(
@@ -120,7 +126,7 @@ impl Monitor {
         let mut next_search = Instant::now();
         let mut was_short = false;
         loop {
-            let (is_short, interval) = self.check().await;
+            let Reading { is_short, interval } = self.check().await;
             let began = Instant::now();
             if !is_short {
                 episode.first_measured = None;
@@ -136,10 +142,12 @@ impl Monitor {
                         began
                     }
                     Outcome::Observing => began,
-                    Outcome::NoVictim => Instant::now() + PAUSE.max(began.elapsed() * PAUSE_FACTOR),
+                    Outcome::NoVictim => {
+                        Instant::now() + BASE_DELAY.max(began.elapsed() * SEARCH_DELAY_FACTOR)
+                    }
                 };
             }
-            if self.evicts && resource == Resource::Memory && !is_short && kills.is_due() {
+            if self.evicts && resource == Resource::Memory && !is_short && kills.poll() {
                 self.follow_kernel(&mut kills).await;
             }
             was_short = is_short;
@@ -157,9 +165,10 @@ impl Monitor {
         self.is_published()
     }
 
-    /// Reads the gauge and publishes the pressure. Returns whether the resource is short, and when to read again.
-    async fn check(&self) -> (bool, Duration) {
-        let (resource, supply) = (self.gauge.resource, self.gauge.read().await);
+    /// Reads the gauge and publishes the pressure.
+    async fn check(&self) -> Reading {
+        let resource = self.gauge.resource;
+        let supply = self.gauge.read().await;
         let is_short = supply.is_some_and(|supply| resource.is_short(supply));
         if is_short && self.pressure.send_if_modified(|all| all.insert(resource.name())) {
             let available = supply.map(|supply| supply.available);
@@ -169,7 +178,7 @@ impl Monitor {
         {
             tracing::info!(resource = resource.name(), "the pressure has ended");
         }
-        (is_short, supply.map_or(PAUSE, |supply| resource.interval(supply)))
+        Reading { is_short, interval: supply.map_or(BASE_DELAY, |supply| resource.interval(supply)) }
     }
 
     /// Applies the remedies until the pressure ends. It evicts at most one sandbox.
@@ -224,7 +233,7 @@ impl Monitor {
     }
 
     async fn clear_exited(&self) {
-        let mut residents = self.ask(Message::Residents).await.unwrap_or_default();
+        let mut residents = self.request(Message::Residents).await.unwrap_or_default();
         residents.retain(|one| one.has_exited);
         let demands = self.measure(&residents).await;
         let Some(before) = self.gauge.read().await else { return };
@@ -243,15 +252,15 @@ impl Monitor {
 
     async fn evict_one(&self, episode: &mut Episode) -> Outcome {
         let resource = self.gauge.resource;
-        let mut residents = self.ask(Message::Residents).await.unwrap_or_default();
-        residents.retain(|one| !one.has_exited && !episode.evicted.contains(&Generation::of(&one.spec)));
+        let mut residents = self.request(Message::Residents).await.unwrap_or_default();
+        residents.retain(|one| !one.has_exited && !episode.evicted.contains(&Generation::new(&one.spec)));
         let began = Instant::now();
         let mut demands = self.measure(&residents).await;
         for (one, demand) in residents.iter().zip(&mut demands) {
-            demand.growth = episode.growth.record(Generation::of(&one.spec), demand.used, began.into_std());
+            demand.growth = episode.growth.record(Generation::new(&one.spec), demand.used, began.into_std());
         }
-        let observed =
-            began.saturating_duration_since(*episode.first_measured.get_or_insert_with(Instant::now));
+        let first_measured = *episode.first_measured.get_or_insert_with(Instant::now);
+        let observed = began.saturating_duration_since(first_measured);
         let Some(supply) = self.gauge.read().await.filter(|supply| resource.is_short(*supply)) else {
             return Outcome::NoVictim;
         };
@@ -266,19 +275,20 @@ impl Monitor {
         };
         self.evict(&residents[victim].spec, demands[victim]).await;
         episode.has_idle_victim |= !resource.is_growing(supply, demands[victim]);
-        episode.evicted.insert(Generation::of(&residents[victim].spec));
+        episode.evicted.insert(Generation::new(&residents[victim].spec));
         self.settle(supply.available + demands[victim].used).await;
         Outcome::Evicted
     }
 
     /// Waits briefly until `expected` is available. The kernel, containerd and the builder free some in the background.
     async fn settle(&self, expected: u64) {
-        let deadline = Instant::now() + PAUSE * if self.gauge.resource == Resource::Memory { 1 } else { 3 };
+        let deadline =
+            Instant::now() + BASE_DELAY * if self.gauge.resource == Resource::Memory { 1 } else { 3 };
         while Instant::now() < deadline
-            && self.check().await.0
+            && self.check().await.is_short
             && self.gauge.read().await.is_some_and(|now| now.available < expected)
         {
-            sleep(STEP).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
 
@@ -296,13 +306,13 @@ impl Monitor {
 
     /// Evicts the sandbox that has made the kernel kill a process, so that the outcome does not depend on who was faster.
     async fn follow_kernel(&self, kills: &mut KernelKills) {
-        let residents = self.ask(Message::Residents).await.unwrap_or_default();
+        let residents = self.request(Message::Residents).await.unwrap_or_default();
         let unlimited: Vec<_> = residents
             .into_iter()
             .filter(|one| !one.has_exited && self.runtime.reserved_memory(&one.spec) == 0)
             .map(|one| one.spec)
             .collect();
-        if let Some((sandbox, demand)) = kills.culprit(&self.gauge, unlimited).await {
+        if let Some(Culprit { sandbox, demand }) = kills.find_culprit(&self.gauge, unlimited).await {
             self.evict(&sandbox, demand).await;
         }
     }
@@ -317,7 +327,7 @@ impl Monitor {
         let step = || {
             let sandbox = Arc::clone(sandbox);
             let reason = reason.clone();
-            self.ask(move |done| Message::Evict {
+            self.request(move |done| Message::Evict {
                 sandbox,
                 reason,
                 discards: resource != Resource::Memory,
@@ -325,13 +335,14 @@ impl Monitor {
             })
         };
         let eviction = async {
+            // Unlike the new grace period that the first step sets, a kill needs no disk space.
             if step().await == Some(false)
                 && let Ok(subject) = self.runtime.subject(sandbox_id).await
             {
                 subject.kill();
             }
             while step().await == Some(false) {
-                sleep(STEP).await;
+                sleep(POLL_INTERVAL).await;
             }
         };
         let limit = if resource == Resource::Memory { KILL_TIMEOUT } else { EVICTION_TIMEOUT };
@@ -341,7 +352,7 @@ impl Monitor {
     }
 
     /// `None`: the agent is shutting down.
-    async fn ask<T>(&self, message: impl FnOnce(oneshot::Sender<T>) -> Message) -> Option<T> {
+    async fn request<T>(&self, message: impl FnOnce(oneshot::Sender<T>) -> Message) -> Option<T> {
         let (sender, response) = oneshot::channel();
         self.mailbox.send(message(sender)).await.ok()?;
         response.await.ok()

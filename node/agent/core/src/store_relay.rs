@@ -35,7 +35,7 @@ const CHECK_DEADLINE: Duration = Duration::from_mins(10);
 /// After this long the agent moves to the next node, so that a node that has restarted gets its share again.
 const CONNECTION_LIFETIME: Duration = Duration::from_mins(5);
 /// The bytes in one message of an upload.
-const CHUNK: usize = 63 << 10;
+const CHUNK_BYTES: usize = 63 << 10;
 const TOO_OLD: &str = "a control node is too old to relay it; upgrade the control nodes, or start this agent with --store-access direct";
 
 type Client = StoreRelayServiceClient<Channel>;
@@ -235,7 +235,7 @@ impl Relay for StoreRelay {
                 size_bytes,
                 data: Bytes::new(),
             }];
-            for chunk in data.chunks(CHUNK) {
+            for chunk in data.chunks(CHUNK_BYTES) {
                 messages.push(v1::CreateObjectRequest { data: data.slice_ref(chunk), ..Default::default() });
             }
             async move { client.create_object(stream::iter(messages)).await.map(drop) }.boxed()

@@ -24,7 +24,7 @@ pub(crate) struct VolumeSync {
     is_due: bool,
     /// The newest plan was partial, so its sender understands partial inventories.
     is_incremental: bool,
-    /// A complete plan has not been answered.
+    /// A complete plan still waits for its inventory.
     owes_complete: bool,
     not_before: Instant,
 }
@@ -74,15 +74,17 @@ impl VolumeSync {
 
     /// The inventory for the leader's session, if one is due. A session that delivered no plan gets none, and
     /// none is reported before the manager has found its copies.
-    pub(crate) fn report(&mut self, session: u64) -> Option<v1::AgentMessage> {
+    pub(crate) fn take_report(&mut self, session: u64) -> Option<v1::AgentMessage> {
         self.source.take_if(|source| source.session != session);
         if self.manager.is_recovering() {
             return None;
         }
-        let source = self.source.filter(|_| std::mem::take(&mut self.is_due))?;
+        let source = self.source.filter(|_| self.is_due)?;
+        self.is_due = false;
         self.not_before = Instant::now() + INTERVAL;
         self.inventory.mark_unchanged();
-        let complete = std::mem::take(&mut self.owes_complete) || !self.is_incremental;
+        let complete = self.owes_complete || !self.is_incremental;
+        self.owes_complete = false;
         let (inventory, changed) = self.manager.take_inventory(complete);
         Some(wire::volume_inventory(source, inventory, changed))
     }
@@ -109,7 +111,9 @@ mod tests {
             };
             sync.apply(PlanSource { session: 1, term: 1, sequence }, "cluster", plan);
             tokio::task::yield_now().await;
-            let v1::agent_message::Body::VolumeInventory(found) = sync.report(1)?.body? else { return None };
+            let v1::agent_message::Body::VolumeInventory(found) = sync.take_report(1)?.body? else {
+                return None;
+            };
             Some((found.copies.len(), found.changed.is_some()))
         };
         assert_eq!(copies_after(1, None, &["a", "b"]).await, Some((2, false)));
@@ -125,10 +129,10 @@ mod tests {
         lock.lock().unwrap();
         let mut sync = VolumeSync::new(Volumes::open(Config::new(dir.path())).await.unwrap());
         sync.apply(PlanSource { session: 1, term: 1, sequence: 1 }, "cluster", v1::VolumePlan::default());
-        assert_eq!(sync.report(1), None);
+        assert_eq!(sync.take_report(1), None);
 
         drop(lock);
         tokio::time::timeout(Duration::from_secs(60), sync.changed()).await.unwrap();
-        assert!(sync.report(1).is_some());
+        assert!(sync.take_report(1).is_some());
     }
 }

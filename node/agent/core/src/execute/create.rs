@@ -13,7 +13,7 @@ use crate::mailbox::Message;
 use crate::plan::Input;
 
 /// How often the progress of a start is polled.
-const PROGRESS: Duration = Duration::from_secs(1);
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Reports changes in what a sandbox's start is waiting for.
 async fn report_progress(
@@ -25,7 +25,7 @@ async fn report_progress(
     let generation = order.spec.generation;
     let mut reported = None;
     loop {
-        tokio::time::sleep(PROGRESS).await;
+        tokio::time::sleep(PROGRESS_INTERVAL).await;
         let waits_for = runtime.waits_for(sandbox_id);
         if waits_for != reported {
             reported.clone_from(&waits_for);

@@ -31,7 +31,7 @@ impl Executor {
         task: v1::JobTask,
     ) -> Option<PendingResult> {
         let host = Arc::clone(&self.job_host);
-        self.once(sandbox_id, |runtime, spec, publish| async move {
+        self.start_once(sandbox_id, |runtime, spec, publish| async move {
             let spec = SandboxSpec { namespace, ..Arc::unwrap_or_clone(spec) };
             host.run(&*runtime, &spec, task, publish).await
         })
@@ -40,7 +40,7 @@ impl Executor {
     /// Like [`Self::job`], for a build.
     pub(super) fn build(&mut self, sandbox_id: &str, task: v1::BuildTask) -> Option<PendingResult> {
         let log = self.build_log(sandbox_id)?;
-        self.once(sandbox_id, |runtime, spec, publish| async move {
+        self.start_once(sandbox_id, |runtime, spec, publish| async move {
             let build = Some(Box::new(job::build::run(&*runtime, spec, task, log).await));
             publish.send_replace(Some(v1::TaskResult { build, ..v1::TaskResult::default() }));
         })
@@ -59,7 +59,8 @@ impl Executor {
         }
     }
 
-    fn once<F: Future<Output = ()> + Send + 'static>(
+    /// Starts `run`, unless the sandbox already has its job or build. Every caller gets the same result.
+    fn start_once<F: Future<Output = ()> + Send + 'static>(
         &mut self,
         sandbox_id: &str,
         run: impl FnOnce(Arc<dyn Runtime>, Arc<SandboxSpec>, watch::Sender<Option<v1::TaskResult>>) -> F,
@@ -85,6 +86,7 @@ impl Executor {
         let work = run(runtime, spec, publish.clone());
         self.tasks.spawn(async move {
             if abandoned.run_until_cancelled(work).await.is_none() {
+                // The result stays pending until the sandbox is removed.
                 stop.cancelled().await;
             }
             drop((publish, in_use));

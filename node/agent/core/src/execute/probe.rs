@@ -7,6 +7,7 @@ use sandkeeper_agent_base::files::FileFault;
 use sandkeeper_agent_base::spec::{Check, SandboxSpec};
 use sandkeeper_agent_base::table::{Order, Sandbox};
 use sandkeeper_agent_runtimes::readiness;
+use sandkeeper_agent_runtimes::readiness::ProbeFailure;
 use sandkeeper_agent_runtimes::runtime::Runtime;
 use sandkeeper_async::try_blocking;
 use tokio_util::sync::CancellationToken;
@@ -22,7 +23,7 @@ pub(super) async fn update_marks(change: impl FnOnce() -> Result<(), FileFault> 
     }
 }
 
-async fn attempt(runtime: &dyn Runtime, spec: &SandboxSpec, check: &Check) -> Result<(), String> {
+async fn attempt(runtime: &dyn Runtime, spec: &SandboxSpec, check: &Check) -> Result<(), ProbeFailure> {
     if runtime.runs_workloads() { readiness::check(runtime, spec, check).await } else { Ok(()) }
 }
 

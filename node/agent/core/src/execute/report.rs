@@ -32,15 +32,16 @@ impl Executor {
         });
         self.meter.publish(&self.state);
         let leader = self.state.fence.leader();
-        let inventory = leader.and_then(|(session, _)| self.volumes.as_mut()?.report(session));
-        if inventory.is_none() && self.delays_reports() {
+        let inventory = leader.and_then(|session| self.volumes.as_mut()?.take_report(session));
+        if inventory.is_none() && self.try_delay_reports() {
             return;
         }
         self.reports_due = None;
-        let news = std::mem::take(&mut self.unreported);
+        let changed_generations = std::mem::take(&mut self.unreported);
         // Without a leader, no report is needed: the next one asks for the inventory.
-        let Some((session, processed)) = leader else { return };
-        let reports = news
+        let Some(session) = leader else { return };
+        let processed = self.state.fence.processed(session);
+        let reports = changed_generations
             .iter()
             .map(|(id, generation)| wire::report(&self.state, id, *generation, &self.host))
             .collect();
@@ -48,8 +49,10 @@ impl Executor {
         self.send(session, inventory.into_iter().collect());
     }
 
+    /// Delays the reports if they only say that starts have begun, and returns whether they must still wait.
+    ///
     /// All reports wait or none, because each message covers every command that was processed before it.
-    fn delays_reports(&mut self) -> bool {
+    fn try_delay_reports(&mut self) -> bool {
         let is_starting = |(id, generation): &(String, u64)| {
             self.state.table.get(id).is_some_and(|sandbox| {
                 sandbox.generation == *generation && matches!(sandbox.phase, Phase::Creating { .. })

@@ -3,9 +3,10 @@
 use std::sync::Arc;
 
 use sandkeeper_agent_base::table::Phase;
+use sandkeeper_agent_runtimes::runtime::LogError;
 use sandkeeper_agent_tasks::{self as tunnel, Caller, Purpose, Source};
-use sandkeeper_proto::redaction::Redactor;
 use sandkeeper_proto::v1;
+use sandkeeper_redaction::Redactor;
 use sandkeeper_transport::replay::RESUME_WITHIN;
 use sandkeeper_transport::shares::Claim;
 use tokio_util::sync::CancellationToken;
@@ -31,7 +32,9 @@ impl Executor {
         let v1::OpenTunnel { tunnel_id, sandbox_id, mut kind, for_operator, mut namespace } = request;
         let in_use = self.use_sandbox(&sandbox_id, kind.as_ref());
         let history = self.histories.get(&sandbox_id);
-        if let (Some(history), Some(_)) = (&history, &in_use) {
+        if in_use.is_some()
+            && let Some(history) = &history
+        {
             history.wake();
         }
         // The leader bounds its tunnels for jobs. They last long, and must not crowd out those of users.
@@ -58,7 +61,7 @@ impl Executor {
             self.state.table.get(&sandbox_id).is_some_and(|sandbox| sandbox.phase == Phase::Running);
         let purpose = match kind {
             Some(Kind::Activity(request)) => self.activity.clone().map_or(Purpose::Unknown, |activity| {
-                Purpose::Activity(Arc::clone(&self.runtime), activity, sandbox_id, request)
+                Purpose::Activity { runtime: Arc::clone(&self.runtime), activity, sandbox_id, request }
             }),
             Some(Kind::PullImage(image)) => self
                 .runtime
@@ -75,17 +78,19 @@ impl Executor {
                 self.build_log(&sandbox_id).map_or(Purpose::NotRunning, |log| Purpose::BuildLog(log, task))
             }
             Some(Kind::Exec(v1::ExecTask { task: Some(Task::EgressLog(_)), .. })) => {
-                self.state.table.get(&sandbox_id).map_or(Purpose::NotRunning, |_| {
-                    Purpose::EgressLog(Arc::clone(&self.runtime), sandbox_id.clone())
+                self.state.table.get(&sandbox_id).map_or(Purpose::NotRunning, |_| Purpose::EgressLog {
+                    runtime: Arc::clone(&self.runtime),
+                    sandbox_id: sandbox_id.clone(),
                 })
             }
             Some(Kind::Exec(v1::ExecTask { task: Some(Task::Commit(_)), .. })) if is_running => {
-                Purpose::Commit(Arc::clone(&self.runtime), sandbox_id, namespace)
+                let task = v1::LayerCommitTask::default();
+                Purpose::Commit { runtime: Arc::clone(&self.runtime), sandbox_id, namespace, task }
             }
             Some(Kind::Exec(v1::ExecTask { task: Some(Task::CommitLayer(task)), .. }))
                 if is_running || task.layer_generation > 0 =>
             {
-                Purpose::CommitLayer(Arc::clone(&self.runtime), sandbox_id, namespace, task)
+                Purpose::Commit { runtime: Arc::clone(&self.runtime), sandbox_id, namespace, task }
             }
             Some(Kind::Exec(v1::ExecTask { task: Some(Task::Commit(_) | Task::CommitLayer(_)), .. })) => {
                 Purpose::NotRunning
@@ -132,7 +137,7 @@ impl Executor {
         });
     }
 
-    fn log_source(&mut self, sandbox_id: &str) -> Result<Source, String> {
+    fn log_source(&mut self, sandbox_id: &str) -> Result<Source, LogError> {
         let sandbox = self.state.table.get(sandbox_id).ok_or("the sandbox was not found on its agent")?;
         let path = self.runtime.log(sandbox_id)?;
         let ended = match sandbox.phase {

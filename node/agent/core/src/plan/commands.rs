@@ -7,7 +7,9 @@ use sandkeeper_agent_base::boottime::BootTime;
 use sandkeeper_agent_base::table::{Order, Phase, Sandbox};
 use sandkeeper_failpoints::{Bug, planted};
 
-use super::{Action, Body, Command, Origin, PlanSource, Refusal, RefusalKind, State, Update, admission};
+use super::{
+    Action, Body, Command, Origin, PlanSource, Refusal, RefusalKind, State, Subject, Update, admission,
+};
 
 /// The actions for a command.
 pub(super) fn plan(state: &State, command: &Command, now: BootTime) -> Vec<Action> {
@@ -72,7 +74,7 @@ fn fence(state: &State, command: &Command) -> Fenced {
 }
 
 fn refusal(state: &State, command: &Command, kind: RefusalKind, reason: String) -> Refusal {
-    let (sandbox_id, generation) = command.body.subject();
+    let Subject { sandbox_id, generation } = command.body.subject();
     Refusal {
         session: command.session,
         term: state.fence.term.max(if kind == RefusalKind::WrongIncarnation { 0 } else { command.term }),
@@ -91,7 +93,7 @@ fn keep_layer(body: &Body) -> Option<Action> {
         Body::Terminate { kept_layer, .. } => *kept_layer,
         _ => None,
     }?;
-    Some(Action::KeepLayer { sandbox_id: body.subject().0.to_owned(), generation })
+    Some(Action::KeepLayer { sandbox_id: body.subject().sandbox_id.to_owned(), generation })
 }
 
 fn obey(state: &State, command: &Command, now: BootTime) -> Vec<Action> {
@@ -103,7 +105,8 @@ fn obey(state: &State, command: &Command, now: BootTime) -> Vec<Action> {
         Body::Terminate { sandbox_id, generation, grace, shut_down, .. } => terminate(
             state,
             command,
-            (sandbox_id, *generation),
+            sandbox_id,
+            *generation,
             Ending { grace: *grace, shut_down: *shut_down },
         ),
         Body::Update(terms) => update(state, command, terms),
@@ -149,7 +152,7 @@ fn adopt(state: &State, command: &Command, id: &str, generation: u64) -> Vec<Act
 }
 
 fn stale_generation(state: &State, command: &Command, known: u64) -> Vec<Action> {
-    let (_, generation) = command.body.subject();
+    let generation = command.body.subject().generation;
     let reason = format!("generation {generation} is stale: the agent has generation {known}");
     vec![Action::Refuse(refusal(state, command, RefusalKind::StaleGeneration, reason))]
 }
@@ -199,7 +202,7 @@ struct Ending {
     shut_down: bool,
 }
 
-fn terminate(state: &State, command: &Command, (id, generation): (&str, u64), ending: Ending) -> Vec<Action> {
+fn terminate(state: &State, command: &Command, id: &str, generation: u64, ending: Ending) -> Vec<Action> {
     let report = Action::Report { sandbox_id: id.to_owned(), generation };
     let Some(sandbox) = state.table.get(id) else { return vec![report] };
     if let Some(refused) = not_ours(state, command, sandbox) {
@@ -265,6 +268,7 @@ fn update(state: &State, command: &Command, terms: &Update) -> Vec<Action> {
         return refused;
     }
     let mut changed = sandbox.clone();
+    // The generation that waits for this one has not started, so only its order changes.
     if let Phase::Stopping { next: Some(next), .. } = &mut changed.phase
         && next.spec.generation == generation
     {
@@ -285,6 +289,7 @@ fn update(state: &State, command: &Command, terms: &Update) -> Vec<Action> {
     changed.keep_probing = terms.keep_probing;
     changed.egress.wanted = terms.egress_plan.clone().or(changed.egress.wanted);
     let mut actions = vec![Action::Put(Box::new(changed))];
+    // A sandbox that is still starting gets the new terms when its start returns.
     if matches!(sandbox.phase, Phase::Probing | Phase::Running) {
         actions.push(Action::Instruct { sandbox_id: id.to_owned(), expires_at, lease });
     }

@@ -8,29 +8,37 @@ use super::{Action, State};
 
 /// Completes a plan: every sandbox that it changes gets its newest rules. One change runs at a time.
 pub(super) fn reconcile(mut actions: Vec<Action>) -> Vec<Action> {
-    let begin = |action: &mut Action| {
-        let Action::Put(sandbox) = action else { return None };
-        let spec = &sandbox.order.spec;
-        let egress = &mut sandbox.egress;
-        // The host's network has no filter, so rules for it are never confirmed.
-        let can_begin = !matches!(sandbox.phase, Phase::Exited { .. } | Phase::Failed(_))
-            && spec.network != NetworkMode::Host;
-        let plan = egress.wanted.take_if(|_| can_begin && !egress.is_changing)?;
-        egress.is_changing = plan.digest != egress.enforced;
-        egress.is_changing.then(|| Action::SetEgress {
-            sandbox_id: spec.sandbox_id.clone(),
-            generation: spec.generation,
-            plan,
-        })
-    };
-    let more: Vec<_> = actions.iter_mut().filter_map(begin).collect();
+    let mut more = Vec::new();
+    for action in &mut actions {
+        if let Action::Put(sandbox) = action {
+            more.extend(begin_change(sandbox));
+        }
+    }
     actions.extend(more);
     actions
 }
 
+/// Takes the sandbox's newest rules if they are due, and marks their change as in progress.
+fn begin_change(sandbox: &mut Sandbox) -> Option<Action> {
+    let spec = &sandbox.order.spec;
+    let egress = &mut sandbox.egress;
+    let has_ended = matches!(sandbox.phase, Phase::Exited { .. } | Phase::Failed(_));
+    // The host's network has no filter, so rules for it are never confirmed.
+    if has_ended || spec.network == NetworkMode::Host || egress.is_changing {
+        return None;
+    }
+    let plan = egress.wanted.take()?;
+    egress.is_changing = plan.digest != egress.enforced;
+    egress.is_changing.then(|| Action::SetEgress {
+        sandbox_id: spec.sandbox_id.clone(),
+        generation: spec.generation,
+        plan,
+    })
+}
+
 pub(super) fn enforced(state: &State, id: &str, generation: u64, digest: u64) -> Vec<Action> {
     let found = state.table.get(id).filter(|sandbox| sandbox.order.spec.generation == generation);
-    let Some(mut sandbox): Option<Sandbox> = found.cloned() else { return Vec::new() };
+    let Some(mut sandbox) = found.cloned() else { return Vec::new() };
     sandbox.egress.enforced = digest;
     sandbox.egress.is_changing = false;
     put_and_report(sandbox)

@@ -19,10 +19,12 @@ use std::time::Duration;
 use sandkeeper_agent_base::boottime::BootTime;
 use sandkeeper_agent_base::capacity::Capacity;
 use sandkeeper_agent_base::ended::Ended;
+use sandkeeper_agent_base::errors::SpecRefusal;
 use sandkeeper_agent_base::lease::LeaseTerms;
 use sandkeeper_agent_base::ledger::Incarnation;
 use sandkeeper_agent_base::spec::{EgressPlan, SandboxSpec};
 use sandkeeper_agent_base::table::{IdleCount, Order, Sandbox, StartFailure};
+use sandkeeper_agent_runtimes::readiness::ProbeFailure;
 use sandkeeper_proto::v1::{LayerPlan, VolumePlan};
 pub use state::{Fence, Origin, State};
 
@@ -73,7 +75,7 @@ pub enum Input {
         /// Its generation.
         generation: u64,
         /// The reason if it gave up.
-        result: Result<(), String>,
+        result: Result<(), ProbeFailure>,
     },
     /// The workload of a sandbox has ended.
     Exited {
@@ -264,23 +266,33 @@ pub struct PlanSource {
     pub sequence: u64,
 }
 
+/// What a command is about.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Subject<'a> {
+    pub sandbox_id: &'a str,
+    pub generation: u64,
+}
 impl Body {
     /// The command's sandbox and generation. An inventory, a summary and a plan have none.
-    pub fn subject(&self) -> (&str, u64) {
+    pub fn subject(&self) -> Subject<'_> {
         match self {
-            Self::Create(order) => (&order.spec.sandbox_id, order.spec.generation),
+            Self::Create(order) => {
+                Subject { sandbox_id: &order.spec.sandbox_id, generation: order.spec.generation }
+            }
             Self::Unusable { sandbox_id, generation, .. }
             | Self::Terminate { sandbox_id, generation, .. }
             | Self::Update(Update { sandbox_id, generation, .. })
-            | Self::Adopt { sandbox_id, generation } => (sandbox_id, *generation),
-            Self::Inventory | Self::Summary { .. } | Self::VolumePlan(_) | Self::LayerPlan(_) => ("", 0),
+            | Self::Adopt { sandbox_id, generation } => Subject { sandbox_id, generation: *generation },
+            Self::Inventory | Self::Summary { .. } | Self::VolumePlan(_) | Self::LayerPlan(_) => {
+                Subject::default()
+            }
         }
     }
 
     /// Makes a create unusable if the runtime can't run such a sandbox.
-    pub fn judge(&mut self, admit: impl FnOnce(&SandboxSpec) -> Result<(), String>) {
+    pub fn check_admission(&mut self, admit: impl FnOnce(&SandboxSpec) -> Result<(), SpecRefusal>) {
         if let Self::Create(order) = self
-            && let Err(reason) = admit(&order.spec)
+            && let Err(SpecRefusal { reason }) = admit(&order.spec)
         {
             let spec = &order.spec;
             *self =
@@ -427,6 +439,7 @@ pub fn plan(state: &State, input: &Input, now: BootTime) -> Vec<Action> {
         }
         Input::Tick => runtime::tick(state, now),
     };
+    // Many inputs can make a freeze, an egress change or a resize due, so those follow from each changed sandbox.
     resize::reconcile(egress::reconcile(suspend::reconcile(actions, now)))
 }
 

@@ -9,15 +9,17 @@ use super::{Action, State};
 
 /// Completes a plan: every sandbox that it changes gets the limits of its spec. One resize runs at a time.
 pub(super) fn reconcile(mut actions: Vec<Action>) -> Vec<Action> {
-    let begin = |action: &mut Action| {
-        let Action::Put(sandbox) = action else { return None };
-        let is_due = matches!(sandbox.phase, Phase::Probing | Phase::Running)
+    let mut more = Vec::new();
+    for action in &mut actions {
+        if let Action::Put(sandbox) = action
+            && matches!(sandbox.phase, Phase::Probing | Phase::Running)
             && !sandbox.is_resizing
-            && sandbox.size != sandbox.order.spec.needs();
-        sandbox.is_resizing |= is_due;
-        is_due.then(|| Action::Resize(Arc::clone(&sandbox.order.spec)))
-    };
-    let more: Vec<_> = actions.iter_mut().filter_map(begin).collect();
+            && sandbox.size != sandbox.order.spec.needs()
+        {
+            sandbox.is_resizing = true;
+            more.push(Action::Resize(Arc::clone(&sandbox.order.spec)));
+        }
+    }
     actions.extend(more);
     actions
 }

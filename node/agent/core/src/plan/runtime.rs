@@ -7,6 +7,7 @@ use sandkeeper_agent_base::boottime::BootTime;
 use sandkeeper_agent_base::ended::Ended;
 use sandkeeper_agent_base::lease::LeaseTerms;
 use sandkeeper_agent_base::table::{Kill, Order, Phase, Sandbox, StartFailure};
+use sandkeeper_agent_runtimes::readiness::ProbeFailure;
 
 use super::{Action, State};
 
@@ -83,7 +84,8 @@ fn fail(sandbox: &Sandbox, failure: String) -> Vec<Action> {
 
 pub(super) fn evict(state: &State, id: &str, generation: u64, reason: &str) -> Vec<Action> {
     let found = state.table.get(id).filter(|sandbox| sandbox.order.spec.generation == generation);
-    let (Some(sandbox), grace) = (found, Some(Duration::ZERO)) else { return Vec::new() };
+    let Some(sandbox) = found else { return Vec::new() };
+    let grace = Some(Duration::ZERO);
     let hurried = Sandbox { grace, ..sandbox.clone() };
     match sandbox.phase {
         Phase::Probing | Phase::Running => {
@@ -111,15 +113,20 @@ pub(super) fn waits(state: &State, id: &str, generation: u64, waits_for: &str) -
     }
 }
 
-pub(super) fn probed(state: &State, id: &str, generation: u64, result: &Result<(), String>) -> Vec<Action> {
+pub(super) fn probed(
+    state: &State,
+    id: &str,
+    generation: u64,
+    result: &Result<(), ProbeFailure>,
+) -> Vec<Action> {
     match state.table.get(id) {
         Some(sandbox) if sandbox.phase == Phase::Probing && sandbox.order.spec.generation == generation => {
-            let Err(reason) = result else {
+            let Err(failure) = result else {
                 let running = Sandbox { waits_for: String::new(), ..sandbox.in_phase(Phase::Running) };
                 let report = Action::Report { sandbox_id: id.to_owned(), generation: sandbox.generation };
                 return vec![Action::Put(Box::new(running)), report];
             };
-            fail(sandbox, reason.clone())
+            fail(sandbox, failure.reason.clone())
         }
         _ => Vec::new(),
     }

@@ -58,9 +58,9 @@ pub struct SessionFence {
 }
 
 impl Fence {
-    /// The session that reports go to, if it is open, and the last sequence processed in it.
-    pub fn leader(&self) -> Option<(u64, u64)> {
-        self.sessions.get(&self.obeyed).map(|session| (self.obeyed, session.processed))
+    /// The session that reports go to, if it is open.
+    pub fn leader(&self) -> Option<u64> {
+        self.sessions.contains_key(&self.obeyed).then_some(self.obeyed)
     }
 
     /// The sequence of the last command that was processed in a session; 0 if it is closed.

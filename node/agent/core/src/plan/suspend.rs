@@ -52,10 +52,11 @@ fn reconcile_save(sandbox: &mut Sandbox) -> Option<Action> {
         && sandbox.freeze == Freeze { wanted: true, frozen: true, pending: None }
         && sandbox.save == Save::NotStarted
         && spec.volume(VolumeKind::Machine).is_some();
-    is_due.then(|| {
-        sandbox.save = Save::Started;
-        Action::Save { sandbox_id: spec.sandbox_id.clone(), generation: spec.generation }
-    })
+    if !is_due {
+        return None;
+    }
+    sandbox.save = Save::Started;
+    Some(Action::Save { sandbox_id: spec.sandbox_id.clone(), generation: spec.generation })
 }
 
 fn reconcile_idle_count(sandbox: &mut Sandbox, now: BootTime) -> Option<Action> {

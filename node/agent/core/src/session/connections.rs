@@ -68,7 +68,7 @@ impl Connections {
         Ok(TunnelConnections::new(endpoint(address, TUNNEL_KEEPALIVE)?, self.dialer()))
     }
 
-    /// A connection with room for one more session. It is dialled when it is first used, and again after a loss.
+    /// A connection with capacity for one more session. It is dialled when it is first used, and again after a loss.
     pub(crate) fn lease(&self, address: SocketAddr) -> Result<Lease, tonic::transport::Error> {
         let certificate = self.credentials.as_ref().map(|current| current.certificate().fingerprint.clone());
         let mut open = self.open.lock();

@@ -14,18 +14,19 @@ use futures::stream::FuturesUnordered;
 use sandkeeper_agent_base::files::{Durability, replace};
 use sandkeeper_async::blocking;
 use tokio::sync::{Notify, watch};
+use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 const INTERVAL: Duration = Duration::from_secs(10);
 /// The minimum interval between lookups, even if many connections are lost at once.
-const LEAST_PAUSE: Duration = Duration::from_secs(1);
+const MIN_INTERVAL: Duration = Duration::from_secs(1);
 /// A resolver waits 5 s for each silent name server, and does so again for each search domain.
-const LOOK_UP_TIMEOUT: Duration = Duration::from_mins(2);
+const LOOKUP_TIMEOUT: Duration = Duration::from_mins(2);
 /// The most advertised control nodes that are accepted. This is far more than any Raft group has.
 const MAX_LEARNED: usize = 64;
 /// The key for ended sessions. Session numbers start at 1.
-const OVER: u64 = 0;
+const ENDED_SESSIONS: u64 = 0;
 
 /// The control nodes that each session's node advertises. A removed or partitioned node has a stale list.
 type Learned = BTreeMap<u64, BTreeSet<String>>;
@@ -41,14 +42,13 @@ pub(crate) struct Directory {
 }
 
 impl Directory {
-    /// The directory, and the task that updates it until `token` is cancelled.
-    pub(crate) fn new(
-        servers: Vec<String>,
-        token: CancellationToken,
-    ) -> (Self, impl Future<Output = ()> + Send + 'static) {
-        Self::with_resolver(servers, token, |name| async move {
+    /// Creates the directory, and adds the task that updates it until `token` is cancelled.
+    pub(crate) fn start(servers: Vec<String>, token: CancellationToken, tasks: &mut JoinSet<()>) -> Self {
+        let (directory, task) = Self::with_resolver(servers, token, |name| async move {
             Ok(tokio::net::lookup_host(name).await?.collect())
-        })
+        });
+        tasks.spawn(task);
+        directory
     }
 
     fn with_resolver<F: Future<Output = Resolved> + Send + 'static>(
@@ -74,13 +74,13 @@ impl Directory {
     /// Records the control nodes that a session's node advertises.
     pub(crate) fn learn(&self, session: u64, servers: &[String]) {
         let servers: BTreeSet<_> = servers.iter().take(MAX_LEARNED).cloned().collect();
-        let news = self.learned.send_if_modified(|known| {
-            known.remove(&OVER);
+        let has_changed = self.learned.send_if_modified(|known| {
+            known.remove(&ENDED_SESSIONS);
             let changed = known.get(&session) != Some(&servers);
             known.insert(session, servers);
             changed
         });
-        if news {
+        if has_changed {
             self.look_up_now();
         }
     }
@@ -91,7 +91,7 @@ impl Directory {
             if let Some(servers) = known.remove(&session)
                 && known.is_empty()
             {
-                known.insert(OVER, servers);
+                known.insert(ENDED_SESSIONS, servers);
             }
         });
     }
@@ -103,7 +103,7 @@ impl Directory {
         let file = path.clone();
         let mut saved = blocking(move || std::fs::read_to_string(file)).await.unwrap_or_default();
         if let Some(names) = Self::remembered(&saved, &servers) {
-            self.learn(OVER, &names);
+            self.learn(ENDED_SESSIONS, &names);
         }
         let mut changes = self.learned.subscribe();
         changes.mark_changed();
@@ -164,10 +164,12 @@ async fn keep<F: Future<Output = Resolved>>(
                     failing.remove(&server);
                     known.insert(server, addresses);
                 }
-                Err(failure) if failing.insert(server.clone()) => {
-                    tracing::warn!(server, %failure, "cannot resolve the name of a control node; retrying");
+                Err(failure) => {
+                    let is_new_failure = failing.insert(server.clone());
+                    if is_new_failure {
+                        tracing::warn!(server, %failure, "cannot resolve the name of a control node; retrying");
+                    }
                 }
-                Err(_) => {}
             }
         } else {
             round.set(next_round(Some(&hurry)));
@@ -191,16 +193,16 @@ async fn keep<F: Future<Output = Resolved>>(
 /// Waits until the names are due again. The first round has no `hurry`, and is due at once.
 async fn next_round(hurry: Option<&Notify>) {
     if let Some(hurry) = hurry {
-        sleep(LEAST_PAUSE).await;
+        sleep(MIN_INTERVAL).await;
         let _ = timeout(INTERVAL, hurry.notified()).await;
     }
 }
 
 async fn look_up<F: Future<Output = Resolved>>(name: String, resolve: fn(String) -> F) -> (String, Resolved) {
-    let resolved = match timeout(LOOK_UP_TIMEOUT, resolve(name.clone())).await {
+    let resolved = match timeout(LOOKUP_TIMEOUT, resolve(name.clone())).await {
         Ok(Ok(addresses)) if addresses.is_empty() => Err(io::Error::other("the name has no addresses")),
         Ok(resolved) => resolved,
-        Err(_) => Err(io::Error::other(format!("no response within {LOOK_UP_TIMEOUT:?}"))),
+        Err(_) => Err(io::Error::other(format!("no response within {LOOKUP_TIMEOUT:?}"))),
     };
     (name, resolved)
 }
@@ -239,8 +241,8 @@ mod tests {
     async fn servers_are_resolved_and_invalid_ones_are_skipped() {
         let token = CancellationToken::new();
         let servers = ["127.0.0.1:7600", "localhost:7610", "no-such-name.invalid:1"];
-        let (directory, task) = Directory::new(servers.map(str::to_owned).to_vec(), token.clone());
-        let task = tokio::spawn(task);
+        let mut tasks = JoinSet::new();
+        let directory = Directory::start(servers.map(str::to_owned).to_vec(), token.clone(), &mut tasks);
         let mut addresses = directory.subscribe();
         let known = addresses
             .wait_for(|known| {
@@ -269,6 +271,6 @@ mod tests {
         addresses.wait_for(|known| !known.contains(&learned)).await.unwrap();
         assert!(directory.has("127.0.0.1:7600".parse().unwrap()), "what it was told at its start stays");
         token.cancel();
-        task.await.unwrap();
+        tasks.join_all().await;
     }
 }

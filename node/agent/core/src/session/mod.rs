@@ -15,15 +15,16 @@ pub(crate) use connections::{Connections, STREAMS_PER_CONNECTION};
 pub(crate) use directory::Directory;
 use parking_lot::{Mutex, MutexGuard};
 use rand::RngExt;
-use sandkeeper_agent_activity::{self as activity, Activity};
+use sandkeeper_agent_activity::Activity;
 use sandkeeper_agent_base::capacity::Capacity;
 use sandkeeper_agent_base::lease::LeaseFlusher;
 use sandkeeper_agent_base::ledger::Incarnation;
 use sandkeeper_agent_images::ImageList;
 use sandkeeper_agent_network::{Networks, Refusals};
-use sandkeeper_agent_runtimes::config::AgentConfig;
 use sandkeeper_agent_runtimes::runtime::Runtime;
+use sandkeeper_agent_settings::AgentConfig;
 use sandkeeper_proto::v1;
+use sandkeeper_vocabulary::capabilities::ACTIVITY;
 use sandkeeper_volumes::Volumes;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
@@ -43,12 +44,12 @@ const REJECTED_PAUSE: Duration = Duration::from_secs(5);
 /// So many rejections in a row are retried as fast as other failures, because a new certificate may be on its way.
 const QUICK_RETRIES: u32 = 5;
 /// How often to check for addresses without a session.
-const LOOK_INTERVAL: Duration = Duration::from_secs(10);
+const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// How often to recheck an address whose node has a session through another address.
 const SAME_NODE_PAUSE: Duration = Duration::from_secs(1);
 /// A session that lasts this long resets the backoff. A node that accepts agents and drops them at once needs backoff
 /// as much as an unreachable one.
-const LASTED: Duration = Duration::from_secs(10);
+const STABLE_AFTER: Duration = Duration::from_secs(10);
 
 /// The agent's status, which the event loop updates and sessions report.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -111,7 +112,8 @@ impl Sessions {
         let mut capabilities = wire::with_suspension(declared, runtime.can_freeze());
         capabilities.features.extend(runtime.features());
         capabilities.features.extend(wire::machine_features(config));
-        capabilities.features.extend(Activity::of(config, runtime).map(|_| activity::FEATURE.to_owned()));
+        capabilities.features.extend(Activity::new(config, runtime).map(|_| ACTIVITY.to_owned()));
+        // This is the part that all sessions share. `Self::hello` adds the session, the cluster and the term.
         let hello = v1::Hello {
             agent_id: config.agent_id.clone(),
             incarnation: Some(wire::incarnation(incarnation)),
@@ -196,7 +198,7 @@ pub(crate) async fn keep(sessions: Arc<Sessions>, token: CancellationToken) {
                     tracing::error!(%error, "a session task failed");
                 }
             }
-            () = tokio::time::sleep(LOOK_INTERVAL) => {}
+            () = tokio::time::sleep(CHECK_INTERVAL) => {}
         }
     }
     while running.join_next().await.is_some() {}
@@ -236,7 +238,7 @@ async fn keep_one(sessions: Arc<Sessions>, address: SocketAddr, token: Cancellat
                 nodes.names.remove(&address);
             }
         }
-        if begun.elapsed() >= LASTED && !matches!(end, End::NotReached(_)) {
+        if begun.elapsed() >= STABLE_AFTER && !matches!(end, End::NotReached(_)) {
             backoff = pauses();
         }
         if !matches!(end, End::Rejected { .. } | End::NotReached(_)) {
@@ -259,7 +261,7 @@ async fn keep_one(sessions: Arc<Sessions>, address: SocketAddr, token: Cancellat
                 }
                 rejection = error;
                 rejections = rejections.saturating_add(1);
-                if rejections > QUICK_RETRIES { scattered(REJECTED_PAUSE) } else { next_pause() }
+                if rejections > QUICK_RETRIES { jittered(REJECTED_PAUSE) } else { next_pause() }
             }
             End::Lost(error) => {
                 tracing::warn!(server = %address, session = number, error, "session lost");
@@ -269,7 +271,7 @@ async fn keep_one(sessions: Arc<Sessions>, address: SocketAddr, token: Cancellat
             End::Goodbye { reason, retry_after } => {
                 tracing::info!(server = %address, session = number, reason, "the control node closed the session");
                 failures = 0;
-                scattered(retry_after.max(next_pause()))
+                jittered(retry_after.max(next_pause()))
             }
             End::Superseded => {
                 tracing::info!(server = %address, session = number, "the control node has a newer session through another address");
@@ -287,7 +289,7 @@ async fn keep_one(sessions: Arc<Sessions>, address: SocketAddr, token: Cancellat
 
 /// A requested delay plus up to 100% jitter. A node disconnects all agents at once, and they must not reconnect at
 /// once.
-fn scattered(pause: Duration) -> Duration {
+fn jittered(pause: Duration) -> Duration {
     pause.mul_f64(rand::rng().random_range(1.0..2.0))
 }
 
@@ -298,7 +300,7 @@ mod tests {
     #[test]
     fn reconnect_delays_are_jittered() {
         let second = Duration::from_secs(1);
-        let pauses: BTreeSet<_> = (0..1_000).map(|_| scattered(second).as_millis() / 100).collect();
+        let pauses: BTreeSet<_> = (0..1_000).map(|_| jittered(second).as_millis() / 100).collect();
         assert!(pauses.iter().eq((10..20).collect::<Vec<_>>().iter()), "{pauses:?}");
     }
 }

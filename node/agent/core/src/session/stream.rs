@@ -68,9 +68,11 @@ pub(super) async fn run(
     token: &CancellationToken,
 ) -> End {
     let connections = &sessions.connections;
-    let (lease, tunnels) = match (connections.lease(address), connections.for_tunnels(address)) {
-        (Ok(lease), Ok(tunnels)) => (lease, tunnels),
-        (Err(error), _) | (_, Err(error)) => return End::NotReached(with_causes(&error)),
+    let connect =
+        || Ok::<_, tonic::transport::Error>((connections.lease(address)?, connections.for_tunnels(address)?));
+    let (lease, tunnels) = match connect() {
+        Ok(connected) => connected,
+        Err(error) => return End::NotReached(with_causes(&error)),
     };
     let (outbound, queue) = mpsc::channel(OUTBOUND);
     let hello = wire::message(Up::Hello(sessions.hello(number)));
@@ -112,7 +114,7 @@ pub(super) async fn run(
         unacknowledged: VecDeque::new(),
         heard: None,
     };
-    let end = stream.go_on(&close).await;
+    let end = stream.serve(&close).await;
     stream.tunnels.close();
     // This is the session's last message, so the loop acts on it with all earlier ones processed.
     let _ = sessions.mailbox.send(Message::Closed { session: number }).await;
@@ -184,9 +186,9 @@ struct SessionStream<'a> {
 }
 
 impl SessionStream<'_> {
-    async fn go_on(&mut self, close: &CancellationToken) -> End {
-        let mut pulse = interval(self.sessions.heartbeat_interval);
-        pulse.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    async fn serve(&mut self, close: &CancellationToken) -> End {
+        let mut ticks = interval(self.sessions.heartbeat_interval);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let opened = Instant::now();
         let mut store_status = self.sessions.volume_status.clone();
         let mut store_works = None;
@@ -206,7 +208,7 @@ impl SessionStream<'_> {
                         return end;
                     }
                     if self.welcomed && self.heartbeats == 0 {
-                        pulse.reset_immediately();
+                        ticks.reset_immediately();
                     }
                 }
                 // Placement waits for this news, so it does not wait for the next tick.
@@ -226,7 +228,7 @@ impl SessionStream<'_> {
                         return end;
                     }
                 }
-                _ = pulse.tick() => {
+                _ = ticks.tick() => {
                     if self.is_superseded() {
                         return End::Superseded;
                     }
@@ -257,26 +259,26 @@ impl SessionStream<'_> {
 
     fn heartbeat(&mut self) -> Result<(), End> {
         self.heartbeats += 1;
-        // The time is taken before sending, because the lease runs from here.
         if self.unacknowledged.len() == MAX_UNACKNOWLEDGED {
             self.unacknowledged.pop_front();
         }
+        // The time is taken before sending, because the lease runs from here.
         self.last_heartbeat = BootTime::now();
         self.unacknowledged.push_back((self.heartbeats, self.last_heartbeat));
         let used = wire::capacity(self.sessions.agent_status.borrow().used);
-        let (image_digest, images) = self.images();
-        let volumes = self.volume_status();
-        let (egress_refusals, dropped_egress_refusals) = self.sessions.refusals.take();
+        let (image_digest, images) = self.take_unreported_images();
+        let volumes = self.take_unreported_volume_status();
+        let batch = self.sessions.refusals.take_batch();
         let heartbeat = v1::Heartbeat {
             number: self.heartbeats,
             used: Some(used),
             image_digest,
             images,
             volumes,
-            tls_roots: self.tls_roots(),
+            tls_roots: self.take_unreported_roots(),
             pressure: self.sessions.pressure.borrow().iter().map(|name| (*name).to_owned()).collect(),
-            egress_refusals,
-            dropped_egress_refusals,
+            egress_refusals: batch.refusals,
+            dropped_egress_refusals: batch.dropped,
             tunnel_error: self.tunnels.error().unwrap_or_default(),
         };
         self.outbound
@@ -285,20 +287,24 @@ impl SessionStream<'_> {
     }
 
     /// The agent's roots, unless this node already has them.
-    fn tls_roots(&mut self) -> Option<v1::TlsRoots> {
+    fn take_unreported_roots(&mut self) -> Option<v1::TlsRoots> {
         let roots = self.sessions.connections.tls_roots()?;
-        (self.reported_roots.as_ref() != Some(&roots)).then(|| self.reported_roots.insert(roots).clone())
+        if self.reported_roots.as_ref() == Some(&roots) {
+            return None;
+        }
+        self.reported_roots = Some(roots.clone());
+        Some(roots)
     }
 
     /// The volume status, unless this node already has it.
-    fn volume_status(&mut self) -> Option<v1::VolumeStatus> {
+    fn take_unreported_volume_status(&mut self) -> Option<v1::VolumeStatus> {
         let status = self.volume_status.as_mut()?.borrow_and_update();
         (self.heartbeats == 1 || status.has_changed()).then(|| status.clone())
     }
 
     /// The digest of the image list, and the list itself unless this node already has it.
-    fn images(&mut self) -> (String, Vec<String>) {
-        let Some(list) = &self.sessions.images else { return <(String, Vec<String>)>::default() };
+    fn take_unreported_images(&mut self) -> (String, Vec<String>) {
+        let Some(list) = &self.sessions.images else { return (String::new(), Vec::new()) };
         let list = list.borrow().clone();
         if self.reported_images == list.digest {
             return (list.digest.clone(), Vec::new());

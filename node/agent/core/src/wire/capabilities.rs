@@ -3,82 +3,15 @@
 use sandkeeper_agent_base::host_dirs::HostDir;
 use sandkeeper_agent_base::spec::NetworkMode;
 use sandkeeper_agent_base::userns::is_rootless;
-use sandkeeper_agent_runtimes::config::{AgentConfig, QEMU_CLASS, RuntimeConfig, class_names};
+use sandkeeper_agent_settings::{AgentConfig, QEMU_CLASS, RuntimeConfig, class_names};
 use sandkeeper_proto::v1;
-
-/// The agent runs sandboxes from an image.
-const IMAGES: &str = "images";
-/// The agent runs programs of its host, without an image.
-const HOST_PROGRAMS: &str = "host-programs";
-/// Besides host programs, the agent runs sandboxes with an image, as containers.
-const CONTAINERS: &str = "containers";
-/// The agent may be sent any runtime class.
-const ANY_RUNTIME_CLASS: &str = "any-runtime-class";
-/// The agent mounts named volumes and homes.
-const VOLUMES: &str = "volumes";
-/// The agent puts a container's writable layer on a volume.
-const DISKS: &str = "disks";
-/// The agent reports whether it can read the volume store.
-const STORE_CHECK: &str = "store-check";
-/// The agent gives secret variables to its sandboxes, and never reports them.
-const SECRETS: &str = "secrets";
-/// The agent suspends sandboxes by freezing them.
-const FREEZE: &str = "freeze";
-/// The agent reports idle sandboxes.
-const IDLE_TIMEOUT: &str = "idle-timeout";
-/// The agent lets setuid programs of a container gain privileges.
-const SETUID: &str = "setuid";
-/// The agent enforces a sandbox's egress rules.
-const EGRESS_RULES: &str = "egress-rules";
-/// The agent obeys egress plans: names, denies, headers and policies, also while a sandbox runs.
-const EGRESS_NAMES: &str = "egress-names";
-/// The agent runs jobs, and sandboxes whose command is [`sandkeeper_supervisor::PAUSE`].
-const JOBS: &str = "jobs";
-/// The agent enforces a job's further limits, and transfers its blobs.
-const JOB_LIMITS: &str = "job-limits";
-/// The agent runs a job in the namespace that has claimed its sandbox.
-const CLAIM_NAMESPACE: &str = "claim-namespace";
-/// The agent runs the compilers and cases of jobs.
-const JOB_CASES: &str = "job-cases";
-/// The agent scores cases, and knows the styles of checkers.
-const JOB_SCORES: &str = "job-scores";
-/// The agent fetches images from the cluster.
-const CLUSTER_IMAGES: &str = "cluster-images";
-/// The agent builds images.
-const BUILDS: &str = "builds";
-/// The agent applies the options of a build.
-const BUILD_OPTIONS: &str = "build-options";
-/// The agent limits the disk space of a build.
-const BUILD_DISK: &str = "build-disk";
-/// The agent builds images for this architecture.
-const BUILDS_AMD64: &str = "builds-amd64";
-const BUILDS_ARM64: &str = "builds-arm64";
-/// The agent pulls a moved tag again for a sandbox that asks for it.
-const ALWAYS_PULL: &str = "always-pull";
-/// The agent's sandboxes may run containers of their own.
-const NESTING: &str = "nesting";
-/// The agent can show a sandbox its limits in place of the host's size.
-const SHOW_LIMITS: &str = "show-limits";
-/// The agent counts CPU use as activity for a sandbox that asks for it.
-const IDLE_CPU: &str = "idle-cpu";
-/// The agent keeps secrets out of activity, deletes it on request, and applies the option `no_activity`.
-const ACTIVITY_CONTROLS: &str = "activity-controls";
-/// The agent mounts cluster images in containers.
-const IMAGE_MOUNTS: &str = "image-mounts";
-/// The agent mounts the host directories that it offers.
-const HOST_DIRS: &str = "host-dirs";
-/// The agent turns a running container's files into a cluster image.
-const COMMIT: &str = "commit";
-/// The agent's commits include nested containers, and a cold start keeps the files on a container's machine volume.
-const KEEP_FILES: &str = "keep-files";
-/// The agent keeps a container's writable layer for its next generation.
-const KEEP_LAYERS: &str = "keep-layers";
-/// No sandbox of the agent has the host's root.
-const UNPRIVILEGED_ROOT: &str = "unprivileged-root";
-/// The agent's machine is disposable.
-const EPHEMERAL: &str = "ephemeral";
-/// Each sandbox of the agent is a virtual machine.
-const VIRTUAL_MACHINES: &str = "virtual-machines";
+use sandkeeper_vocabulary::capabilities::{
+    ACTIVITY_CONTROLS, ALWAYS_PULL, ANY_RUNTIME_CLASS, BUILD_DISK, BUILD_OPTIONS, BUILDS, BUILDS_AMD64,
+    BUILDS_ARM64, CLAIM_NAMESPACE, CLUSTER_IMAGES, COMMIT, CONTAINERS, DISKS, EGRESS_NAMES, EGRESS_RULES,
+    EPHEMERAL, FREEZE, HOST_DIRS, HOST_PROGRAMS, IDLE_CPU, IDLE_TIMEOUT, IMAGE_MOUNTS, IMAGES, JOB_CASES,
+    JOB_LIMITS, JOB_SCORES, JOBS, KEEP_FILES, KEEP_LAYERS, NESTING, SECRETS, SETUID, SHOW_LIMITS,
+    STORE_CHECK, UNPRIVILEGED_ROOT, VIRTUAL_MACHINES, VOLUMES,
+};
 
 /// The capabilities of an agent with this runtime. `has_volumes`: it has a volume manager.
 pub(crate) fn capabilities(runtime: &RuntimeConfig, has_volumes: bool) -> v1::Capabilities {
@@ -161,7 +94,7 @@ pub(crate) fn with_suspension(mut capabilities: v1::Capabilities, can_freeze: bo
 
 #[cfg(test)]
 mod tests {
-    use sandkeeper_agent_runtimes::config::{ContainerdConfig, ProcessConfig};
+    use sandkeeper_agent_settings::{ContainerdConfig, ProcessConfig};
 
     use super::*;
 

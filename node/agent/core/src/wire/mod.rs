@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use sandkeeper_agent_base::boottime::BootTime;
 use sandkeeper_agent_base::capacity::Capacity;
+use sandkeeper_agent_base::errors::SpecRefusal;
 use sandkeeper_agent_base::lease::LeaseTerms;
 use sandkeeper_agent_base::ledger::Incarnation;
 use sandkeeper_agent_base::spec::{
@@ -117,7 +118,7 @@ fn create_body(
     let generation = create.generation;
     match order(create, now, heard, cluster_id) {
         Ok(order) => Body::Create(order),
-        Err(reason) => Body::Unusable { sandbox_id, generation, reason },
+        Err(SpecRefusal { reason }) => Body::Unusable { sandbox_id, generation, reason },
     }
 }
 
@@ -134,9 +135,9 @@ fn order(
     now: BootTime,
     heard: Option<BootTime>,
     cluster_id: String,
-) -> Result<Order, String> {
+) -> Result<Order, SpecRefusal> {
     if !is_usable_id(&create.sandbox_id) {
-        return Err(format!("sandbox id {:?} is not a valid directory name", create.sandbox_id));
+        return Err(format!("sandbox id {:?} is not a valid directory name", create.sandbox_id).into());
     }
     let network = match create.network() {
         // The leader predates network modes.

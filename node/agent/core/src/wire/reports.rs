@@ -68,6 +68,7 @@ pub(crate) fn pong(id: u64, sandbox: Option<&Sandbox>, is_delivered: bool) -> v1
 
 fn describe(fence: &Fence, sandbox: &Sandbox, host: &str) -> v1::SandboxReport {
     let spec = &sandbox.order.spec;
+    // The cluster has no record of an unlabelled sandbox, so its report carries the spec for an adoption.
     let (origin, adoptable) = match fence.origin(&spec.cluster_id) {
         Origin::Ours => (v1::SandboxOrigin::Ours, None),
         Origin::Unlabelled => (v1::SandboxOrigin::Unlabelled, Some(create_command(spec))),
@@ -149,9 +150,6 @@ fn limits(size: Capacity) -> Option<v1::Resources> {
 
 /// The command that would have created it.
 fn create_command(spec: &SandboxSpec) -> v1::CreateCommand {
-    let amount = |value: u64| i64::try_from(value).ok().filter(|value| *value > 0);
-    let resources =
-        v1::Resources { cpu_millis: amount(spec.cpu_millis), memory_bytes: amount(spec.memory_bytes) };
     v1::CreateCommand {
         traceparent: String::new(),
         sandbox_id: spec.sandbox_id.clone(),
@@ -173,7 +171,7 @@ fn create_command(spec: &SandboxSpec) -> v1::CreateCommand {
         envs: spec.envs.clone(),
         working_dir: spec.working_dir.clone(),
         exposed_ports: spec.ports.iter().map(|port| i32::from(*port)).collect(),
-        resources: Some(resources),
+        resources: Some(limits(spec.needs()).unwrap_or_default()),
         labels: spec.labels.clone(),
         network: network(spec.network).into(),
         host_ports: spec.published().map(|(port, host_port)| (port.into(), host_port.into())).collect(),

@@ -138,9 +138,18 @@ mod tests {
             |sandbox| *sandbox = running("c"),
             |sandbox| sandbox.generation = 2,
             |sandbox| Arc::make_mut(&mut sandbox.order.spec).ports = vec![80],
-            |sandbox| (sandbox.order.expires_at, sandbox.order.expire_time) = (Some(BootTime(1)), Some(5)),
-            |sandbox| (sandbox.order.lease, sandbox.guarded) = (LEASE, LEASE),
-            |sandbox| (sandbox.freeze.wanted, sandbox.freeze.frozen) = (true, true),
+            |sandbox| {
+                sandbox.order.expires_at = Some(BootTime(1));
+                sandbox.order.expire_time = Some(5);
+            },
+            |sandbox| {
+                sandbox.order.lease = LEASE;
+                sandbox.guarded = LEASE;
+            },
+            |sandbox| {
+                sandbox.freeze.wanted = true;
+                sandbox.freeze.frozen = true;
+            },
             |sandbox| sandbox.order.idle_timeout = Some(Duration::from_secs(1)),
             |sandbox| sandbox.keep_probing = true,
             |sandbox| sandbox.egress.enforced = 77,

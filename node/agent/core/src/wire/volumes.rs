@@ -1,5 +1,6 @@
 //! The volumes of a create command, and the volume inventory.
 
+use sandkeeper_agent_base::errors::SpecRefusal;
 use sandkeeper_agent_base::spec::{SavedMemory, VolumeKind, VolumeSpec, in_mount_order, is_usable_id};
 use sandkeeper_proto::v1;
 use sandkeeper_volumes::Inventory;
@@ -8,7 +9,7 @@ use super::reports::message;
 use crate::plan::PlanSource;
 
 /// The validated volumes of a create command, in mount order.
-pub(super) fn attached(volumes: Vec<v1::AttachedVolume>) -> Result<Vec<VolumeSpec>, String> {
+pub(super) fn attached(volumes: Vec<v1::AttachedVolume>) -> Result<Vec<VolumeSpec>, SpecRefusal> {
     in_mount_order(volumes.into_iter().map(volume).collect::<Result<_, _>>()?)
 }
 
@@ -30,16 +31,16 @@ fn volume(volume: v1::AttachedVolume) -> Result<VolumeSpec, String> {
 }
 
 /// The memory that a create command restores from the machine volume among `volumes`.
-pub(super) fn restore(memory: v1::SavedMemory, volumes: &[VolumeSpec]) -> Result<SavedMemory, String> {
+pub(super) fn restore(memory: v1::SavedMemory, volumes: &[VolumeSpec]) -> Result<SavedMemory, SpecRefusal> {
     if !volumes.iter().any(|volume| volume.kind == VolumeKind::Machine) {
-        return Err("restore is set, but the sandbox has no machine volume".to_owned());
+        return Err("restore is set, but the sandbox has no machine volume".into());
     }
     let key = memory.key[..].try_into();
     let key = key.map_err(|_| format!("restore.key has {} bytes, but must have 32", memory.key.len()))?;
     Ok(SavedMemory { machine: memory.machine, key })
 }
 
-/// The inventory that answers the plan from `source`. A partial one has the copies of the volumes in `changed`.
+/// The inventory that responds to the plan from `source`. A partial one has the copies of the volumes in `changed`.
 pub(crate) fn volume_inventory(
     source: PlanSource,
     inventory: Inventory,
@@ -102,7 +103,7 @@ mod tests {
             (vec![at("a", Named, "/x"), at("a", Named, "/y")], "attached twice"),
             (vec![at("a", Home, "/home/agent"), at("b", Named, "/home//agent/")], "two volumes"),
         ] {
-            let error = attached(volumes).unwrap_err();
+            let error = attached(volumes).unwrap_err().reason;
             assert!(error.contains(rule), "{error}");
         }
     }

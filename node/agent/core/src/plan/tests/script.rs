@@ -68,7 +68,7 @@ impl Script {
             }
             "ready" => Input::Probed { sandbox_id: line.word(1), generation: 1, result: Ok(()) },
             "unready" => {
-                let result = Err(line.words[2..].join(" "));
+                let result = Err(line.words[2..].join(" ").into());
                 Input::Probed { sandbox_id: line.word(1), generation: 1, result }
             }
             "exited" => {
