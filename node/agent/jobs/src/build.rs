@@ -5,11 +5,11 @@
 use std::sync::Arc;
 
 use sandkeeper_agent_base::spec::SandboxSpec;
+use sandkeeper_agent_runtimes::runtime::{JobError, Tasks};
 use sandkeeper_builder::Log;
 use sandkeeper_proto::v1;
 
 use super::record::Record;
-use sandkeeper_agent_runtimes::runtime::Tasks;
 
 /// What release 0.2.0 records as the result of a build that is still running.
 const UNFINISHED: &str = "the agent restarted during the build; start the build again";
@@ -32,9 +32,9 @@ pub async fn run(
         }
         let result = runtime.build(sandbox, task, log).await?;
         record.finish(&result).await;
-        Ok::<_, String>(result)
+        Ok::<_, JobError>(result)
     };
-    once.await.unwrap_or_else(failed)
+    once.await.unwrap_or_else(|error| failed(error.reason))
 }
 
 fn failed(message: String) -> v1::BuildResult {

@@ -27,29 +27,43 @@ use tokio_util::sync::CancellationToken;
 /// What the smallest blob counts. This bounds the number of entries.
 const MIN_BYTES: u64 = 256 << 10;
 /// How many messages of a download are written at once: about 4 MiB.
-const BATCH: usize = 64;
+const BATCH_MESSAGES: usize = 64;
 /// How often a case that waits for disk space tries again.
-const RETRY: Duration = Duration::from_millis(20);
+const RETRY_DELAY: Duration = Duration::from_millis(20);
 
 /// A blob, which is not evicted while it is held. It is empty until its download has succeeded.
-pub(super) type Entry = Arc<OnceCell<(TempPath, u64)>>;
+pub(super) type Entry = Arc<OnceCell<CachedFile>>;
+
+#[derive(Debug)]
+pub(super) struct CachedFile {
+    pub(super) path: TempPath,
+    pub(super) size: u64,
+}
+
+struct Slot {
+    entry: Entry,
+    last_use: Instant,
+}
 
 pub(super) struct Cache {
     dir: PathBuf,
     pub(super) reserve: Reserve,
-    /// By namespace and digest, with the time of the last use.
-    entries: Mutex<HashMap<(String, String), (Entry, Instant)>>,
+    /// By namespace and digest.
+    entries: Mutex<HashMap<(String, String), Slot>>,
     read_only: OnceLock<File>,
     /// The most that the running cases may write.
     reserved: Mutex<u64>,
 }
 
 /// Disk space for the output of a case.
-pub(super) struct Reservation<'a>(&'a Cache, u64);
+pub(super) struct Reservation<'a> {
+    cache: &'a Cache,
+    bytes: u64,
+}
 
 impl Drop for Reservation<'_> {
     fn drop(&mut self) {
-        *self.0.reserved.lock() -= self.1;
+        *self.cache.reserved.lock() -= self.bytes;
     }
 }
 
@@ -71,11 +85,12 @@ impl Cache {
 
     /// Finds or adds an entry, and marks it as used.
     pub(super) fn entry(&self, namespace: &str, digest: &str) -> Entry {
-        let (mut entries, now) = (self.entries.lock(), Instant::now());
-        let found =
-            entries.entry((namespace.to_owned(), digest.to_owned())).or_insert((Entry::default(), now));
-        found.1 = now;
-        Arc::clone(&found.0)
+        let mut entries = self.entries.lock();
+        let now = Instant::now();
+        let key = (namespace.to_owned(), digest.to_owned());
+        let slot = entries.entry(key).or_insert(Slot { entry: Entry::default(), last_use: now });
+        slot.last_use = now;
+        Arc::clone(&slot.entry)
     }
 
     /// Concurrent callers share one download.
@@ -95,14 +110,14 @@ impl Cache {
         cluster: &ClusterClient,
         namespace: &str,
         digest: &str,
-    ) -> io::Result<(TempPath, u64)> {
+    ) -> io::Result<CachedFile> {
         let cache = Arc::clone(self);
         let mut file = blocking(move || cache.temporary(0)).await?;
         let mut hash = Context::new(&SHA256);
         let mut size = 0;
         let messages =
             cluster.download(namespace, digest, 0).map_err(|status| io::Error::other(status.message()));
-        let mut batches = messages.chunks(BATCH);
+        let mut batches = messages.chunks(BATCH_MESSAGES);
         while let Some(batch) = batches.next().await {
             let cache = Arc::clone(self);
             let written = blocking(move || {
@@ -120,7 +135,7 @@ impl Cache {
         if digest_of(hash) != digest {
             return Err(io::Error::other("its content is damaged; upload it again"));
         }
-        Ok((file.into_temp_path(), size))
+        Ok(CachedFile { path: file.into_temp_path(), size })
     }
 
     /// Evicts the least recently used blobs until the cache has its share of the disk. Blocks.
@@ -128,22 +143,24 @@ impl Cache {
         self.shrink_to(self.space().map_or(0, |space| space.above(Level::Writes).min(space.cache_limit())));
     }
 
+    /// Evicts the least recently used blobs until those that no job holds take at most `bytes`. Blocks.
     pub(super) fn shrink_to(&self, mut bytes: u64) {
         let mut entries = self.entries.lock();
         let is_unused = |entry: &Entry| Arc::strong_count(entry) == 1;
-        let size = |entry: &Entry| entry.get().map_or(0, |(_, size)| *size).max(MIN_BYTES);
+        let size = |entry: &Entry| entry.get().map_or(0, |file| file.size).max(MIN_BYTES);
         let mut unused: Vec<_> = entries
             .values()
-            .filter(|(entry, _)| is_unused(entry))
-            .map(|(entry, used)| (*used, size(entry)))
+            .filter(|slot| is_unused(&slot.entry))
+            .map(|slot| (slot.last_use, size(&slot.entry)))
             .collect();
         unused.sort_unstable();
+        // The most recently used ones stay, as far as they fit.
         while let Some((_, size)) = unused.pop_if(|(_, size)| *size <= bytes) {
             bytes -= size;
         }
         let newest = unused.last().map(|(used, _)| *used);
         let evicted: Vec<_> =
-            entries.extract_if(|_, (entry, used)| Some(*used) <= newest && is_unused(entry)).collect();
+            entries.extract_if(|_, slot| Some(slot.last_use) <= newest && is_unused(&slot.entry)).collect();
         // Deleting the files takes time.
         drop(entries);
         drop(evicted);
@@ -175,12 +192,12 @@ impl Cache {
             match self.require_space(*reserved + bytes) {
                 Ok(()) => {
                     *reserved += bytes;
-                    return Ok(Reservation(self, bytes));
+                    return Ok(Reservation { cache: self, bytes });
                 }
                 Err(error) if *reserved == 0 => return Err(error),
                 Err(_) => drop(reserved),
             }
-            std::thread::sleep(RETRY);
+            std::thread::sleep(RETRY_DELAY);
         }
         Err(io::Error::other("the job was cancelled"))
     }
@@ -201,7 +218,7 @@ impl Cache {
     pub(super) fn link(&self, path: &Path, size: u64) -> io::Result<Entry> {
         files::create_private_directory(&self.dir).map_err(|fault| fault.source)?;
         let link = tempfile::Builder::new().make_in(&self.dir, |link| std::fs::hard_link(path, link))?;
-        Ok(Arc::new((link.into_temp_path(), size).into()))
+        Ok(Arc::new(CachedFile { path: link.into_temp_path(), size }.into()))
     }
 
     /// Opens a file of the cache for a run. Even a run that owns the file cannot change it through this. Blocks.
@@ -231,15 +248,18 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let cache = Cache::open(dir.path(), Reserve::default());
         let add = |age: u64| {
-            let entry =
-                Arc::new(OnceCell::new_with(Some((cache.temporary(0).unwrap().into_temp_path(), MIN_BYTES))));
+            let file = CachedFile { path: cache.temporary(0).unwrap().into_temp_path(), size: MIN_BYTES };
+            let entry = Arc::new(OnceCell::new_with(Some(file)));
             let used = Instant::now() + Duration::from_secs(100 - age);
-            cache.entries.lock().insert((String::new(), age.to_string()), (Arc::clone(&entry), used));
+            cache
+                .entries
+                .lock()
+                .insert((String::new(), age.to_string()), Slot { entry: Arc::clone(&entry), last_use: used });
             entry
         };
         let entries = [30, 20, 10].map(add);
         let held = Arc::clone(&entries[0]);
-        let paths = entries.map(|entry| entry.get().unwrap().0.to_path_buf());
+        let paths = entries.map(|entry| entry.get().unwrap().path.to_path_buf());
         cache.shrink_to(MIN_BYTES);
         assert_eq!(paths.each_ref().map(|path| path.exists()), [true, false, true]);
         drop(held);

@@ -12,10 +12,10 @@ use sandkeeper_proto::v1::{self, CaseStatus, JobStatus};
 use super::compare::Rules;
 use super::cpus::Cpus;
 use super::inputs::stdin_of;
-use super::interactive::interact;
+use super::interactive::{Interaction, interact};
 use super::jury::{self, Jury, Ruling};
 use super::outputs::{Budget, Capture, MAX_MESSAGE, cut_text};
-use super::program::{Context, Program, Streams};
+use super::program::{Compiled, Context, Finished, Program, Streams};
 use super::scores::{self, Award, Scores};
 use super::{testlib, verdict};
 
@@ -41,8 +41,8 @@ fn fill<'a>(
     result: &mut v1::JobResult,
 ) -> io::Result<()> {
     let task = context.task;
-    let (submission, compiled) = context.submission()?;
-    result.compile = compiled.map(Box::new);
+    let Compiled { program: submission, compiler_result } = context.submission()?;
+    result.compile = compiler_result.map(Box::new);
     if let Some(failed) = result.compile.as_mut().filter(|run| run.status() != CaseStatus::Accepted) {
         cut_text(&mut failed.message, MAX_MESSAGE);
         // A compiler that is missing is not the submission's fault. A shell or `env` reports that with 127.
@@ -128,7 +128,7 @@ impl Judge<'_> {
         let mut passes = v1::JobResult::default();
         for pass in 0..task.max_passes() {
             self.checker.iter_mut().chain(&mut self.interactor).for_each(|jury| jury.prepare(case, pass));
-            let budget = self.budget.0;
+            let budget = self.budget.bytes;
             let (mut run, ruling) = self.pass(case, &input)?;
             let v1::CaseResult { wall_time, cpu_time, peak_memory_bytes, .. } = run;
             passes.cases.push(v1::CaseResult {
@@ -152,7 +152,8 @@ impl Judge<'_> {
             let mut copy = inputs.cache.temporary(size)?;
             io::copy(&mut next.take(size), &mut copy)?;
             input = inputs.cache.expose(copy.path())?;
-            self.budget.0 = budget;
+            // Only the outputs of the last pass are kept.
+            self.budget.bytes = budget;
         }
         Err(io::Error::other(format!(
             "the validator asks for more passes than the limit of {}",
@@ -179,19 +180,21 @@ impl Judge<'_> {
         {
             program.run.cpu = cpu.as_ref().map(|cpu| cpu.number);
         }
-        let ((mut result, files), ruling) = if let Some(interactor) = &self.interactor {
-            let answer = inputs.expose(case.expected_output.as_ref())?;
-            let jury = &[Some(input.as_fd()), None, Some(answer.as_fd())];
-            // An interactor works if it gets as far as reading from the submission.
-            let works = || {
-                let mut line = inputs.expose(Some(&v1::JobData { content: "\n".into(), blob: None }))?;
-                interactor.program.run(Streams { jury, ..Streams::reading(line.as_fd()) })?;
-                Ok(line.stream_position()? > 0)
+        let Interaction { submitted: Finished { mut result, files }, ruling } =
+            if let Some(interactor) = &self.interactor {
+                let answer = inputs.expose(case.expected_output.as_ref())?;
+                let jury = &[Some(input.as_fd()), None, Some(answer.as_fd())];
+                // An interactor works if it gets as far as reading from the submission.
+                let works = || {
+                    let mut line = inputs.expose(Some(&v1::JobData { content: "\n".into(), blob: None }))?;
+                    interactor.program.run(Streams { jury, ..Streams::reading(line.as_fd()) })?;
+                    Ok(line.stream_position()? > 0)
+                };
+                interact(&self.submission, interactor, jury, spool, works)?
+            } else {
+                let submitted = self.submission.run(Streams { spool, ..Streams::reading(input.as_fd()) })?;
+                Interaction { submitted, ruling: None }
             };
-            interact(&self.submission, interactor, jury, spool, works)?
-        } else {
-            (self.submission.run(Streams { spool, ..Streams::reading(input.as_fd()) })?, None)
-        };
         drop(cpu);
         let mut ruling = ruling.unwrap_or_else(|| Ruling::new(result.status(), result.message.clone()));
         // Only through a compiler can the submission decide whether its command exists.
@@ -201,8 +204,8 @@ impl Judge<'_> {
 
         self.budget.keep_streams(&mut result);
         for (path, file) in files {
-            let mut content = Capture::new(self.budget.0, None);
-            io::copy(&mut file.take(self.budget.0 as u64 + 1), &mut content)?;
+            let mut content = Capture::new(self.budget.bytes, None);
+            io::copy(&mut file.take(self.budget.bytes as u64 + 1), &mut content)?;
             result.files.extend(self.budget.keep_file(path, content));
         }
         if let Some(output) = output.filter(|_| is_checked && ruling.status == CaseStatus::Accepted) {
@@ -215,7 +218,8 @@ impl Judge<'_> {
         let Context { task, inputs, .. } = self.context;
         let Some(checker) = &self.checker else {
             let mut expected = inputs.read(&case.expected_output.clone().unwrap_or_default())?;
-            let found = Rules::of(task, case)?.difference(&mut expected, &mut BufReader::new(output))?;
+            let found =
+                Rules::for_case(task, case)?.difference(&mut expected, &mut BufReader::new(output))?;
             let status = if found.is_some() { CaseStatus::WrongAnswer } else { CaseStatus::Accepted };
             return Ok(Ruling::new(status, found.unwrap_or_default()));
         };
@@ -228,12 +232,12 @@ impl Judge<'_> {
         let mut start = Vec::new();
         output.rewind()?;
         output.take(jury::KEPT as u64).read_to_end(&mut start)?;
-        let comment = run.0.clone();
+        let comment = run.result.clone();
         checker.ruling(run, &start, || {
             let lacks_answer = answer.metadata()?.len() == 0;
             Ok(self.has_accepted
                 || (lacks_answer && testlib::has_parse_error(&comment))
-                || testlib::has_decided(&run_on(&answer)?.0, &[]))
+                || testlib::has_decided(&run_on(&answer)?.result, &[]))
         })
     }
 }

@@ -7,6 +7,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use sandkeeper_agent_base::spec::SandboxSpec;
+use sandkeeper_agent_runtimes::runtime::oci::Measured;
+use sandkeeper_agent_runtimes::runtime::supervisor::{Channel, Checks};
+use sandkeeper_agent_runtimes::runtime::{JobError, Meter, Subject};
 use sandkeeper_agent_shim::Outcome;
 use sandkeeper_proto::v1::exec_output::Output;
 use sandkeeper_proto::v1::exec_task::Task;
@@ -17,11 +20,8 @@ use tokio_util::sync::CancellationToken;
 
 use super::exchange::exchange;
 use super::inputs::{Inputs, stdin_of};
-use super::outputs::{Budget, Capture};
+use super::outputs::{Budget, Capture, set_streams};
 use super::verdict;
-use sandkeeper_agent_runtimes::runtime::oci::Measured;
-use sandkeeper_agent_runtimes::runtime::supervisor::{Channel, Checks};
-use sandkeeper_agent_runtimes::runtime::{Meter, Subject};
 
 /// How long after a limit the supervisor may take to deliver the last output and the exit code.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -47,7 +47,7 @@ impl Command {
         inputs: &Arc<Inputs>,
         files: Vec<OwnedFd>,
         cpu: Option<usize>,
-    ) -> Result<v1::JobResult, String> {
+    ) -> Result<v1::JobResult, JobError> {
         let limits = verdict::limits(job, sandbox.memory_bytes);
         let piped = if self.stdin_path.is_some() { v1::JobData::default() } else { stdin_of(job) };
         let command = v1::ExecCommand {
@@ -70,7 +70,8 @@ impl Command {
             job_setup,
             ..v1::StartTask::default()
         };
-        let [mut stdout, mut stderr] = [(); 2].map(|()| Capture::new(job.output_limit as usize, None));
+        let mut stdout = Capture::new(job.output_limit as usize, None);
+        let mut stderr = Capture::new(job.output_limit as usize, None);
         let mut output_bytes = 0;
         let exceeded = CancellationToken::new();
 
@@ -120,8 +121,7 @@ impl Command {
             output_bytes,
         };
         let mut run = verdict::of_run(&measured, &limits);
-        (run.stdout, run.stdout_truncated) = stdout.finish();
-        (run.stderr, run.stderr_truncated) = stderr.finish();
+        set_streams(&mut run, stdout, stderr);
         Budget::default().keep_streams(&mut run);
         Ok(verdict::of_only_run(run))
     }

@@ -24,7 +24,7 @@ pub(super) struct Rules {
 }
 
 impl Rules {
-    pub(super) fn of(task: &v1::JobTask, case: &v1::JobCase) -> io::Result<Self> {
+    pub(super) fn for_case(task: &v1::JobTask, case: &v1::JobCase) -> io::Result<Self> {
         let comparison = task.comparison();
         let mut flags = case.checker_args.iter();
         let mut rules = Self {
@@ -256,7 +256,7 @@ mod tests {
         let task = v1::JobTask { comparison: Comparison::Icpc.into(), ..Default::default() };
         let rules = |flags: &str| {
             let checker_args = flags.split_whitespace().map(Into::into).collect();
-            Rules::of(&task, &v1::JobCase { checker_args, ..Default::default() })
+            Rules::for_case(&task, &v1::JobCase { checker_args, ..Default::default() })
         };
         for (flags, expected, right, wrong) in [
             ("", "Yes 1", "YES\x0b1\n", "Yes 1.0"),

@@ -9,12 +9,13 @@ use aws_lc_rs::digest::SHA256;
 use futures::executor::block_on;
 use prost::Message as _;
 use sandkeeper_agent_images::digest_of;
+use sandkeeper_agent_runtimes::runtime::oci::Runner;
 use sandkeeper_agent_shim::runner::protocol::{Action, SAVED_BYTES};
 use sandkeeper_proto::v1;
 
+use super::cache::CachedFile;
 use super::inputs::content_of;
-use super::program::Context;
-use sandkeeper_agent_runtimes::runtime::oci::Runner;
+use super::program::{Compiled, Context};
 
 /// The disk space for programs that no job is using.
 const CACHE_BYTES: u64 = 512 << 20;
@@ -30,13 +31,14 @@ pub(super) fn start<'a>(
         return compile(context, role, program);
     }
     let entry = inputs.cache.entry(&inputs.namespace, &key(context, program)?);
+    // Only the job that fills the entry compiles. It keeps that runner, even if the files cannot be cached.
     let mut own = None;
     let saved = block_on(cancelled.run_until_cancelled(entry.get_or_try_init(async || {
         let runner = own.insert(compile(context, role, program)?);
         let archive = inputs.cache.temporary(SAVED_BYTES)?;
         runner.transfer(Action::Save, archive.reopen()?)?;
         let size = archive.as_file().metadata()?.len();
-        io::Result::Ok((archive.into_temp_path(), size))
+        io::Result::Ok(CachedFile { path: archive.into_temp_path(), size })
     })));
     inputs.cache.shrink_to(CACHE_BYTES);
     match (own, saved.ok_or_else(|| io::Error::other("the job was cancelled"))?) {
@@ -46,14 +48,15 @@ pub(super) fn start<'a>(
             }
             Ok(runner)
         }
-        (None, Ok((_, 0))) => compile(context, role, program),
-        (None, saved) => runners.start(Some(File::open(&saved?.0)?), std::iter::empty(), cancelled),
+        (None, Ok(CachedFile { size: 0, .. })) => compile(context, role, program),
+        (None, saved) => runners.start(Some(File::open(&saved?.path)?), std::iter::empty(), cancelled),
     }
 }
 
 fn compile<'a>(context: Context<'a>, role: &str, program: &v1::JobProgram) -> io::Result<Runner<'a>> {
-    let (runner, compiled) = context.prepare(&program.files, program.compile.as_ref())?;
-    let Some(failed) = compiled.filter(|run| run.status() != v1::CaseStatus::Accepted) else {
+    let Compiled { program: runner, compiler_result } =
+        context.prepare(&program.files, program.compile.as_ref())?;
+    let Some(failed) = compiler_result.filter(|run| run.status() != v1::CaseStatus::Accepted) else {
         return Ok(runner);
     };
     let output = [failed.stderr, failed.stdout].concat();

@@ -50,10 +50,10 @@ impl Cpus {
         let mut cpus: Vec<_> = (0..CpuSet::count()).filter(is_usable).collect();
         // Several agents of one host should not all begin with the same.
         cpus.shuffle(&mut rand::rng());
-        Self::of(cpus)
+        Self::new(cpus)
     }
 
-    fn of(cpus: Vec<usize>) -> Self {
+    fn new(cpus: Vec<usize>) -> Self {
         let turns = Arc::new(Semaphore::new(cpus.len()));
         Self { turns, free: Arc::new(Mutex::new(cpus)), queues: Mutex::default(), runtime: Handle::current() }
     }
@@ -67,8 +67,9 @@ impl Cpus {
         })?;
         let _first = queue.acquire().await.ok()?;
         let turn = Arc::clone(&self.turns).acquire_owned().await.ok()?;
-        let (number, free, (release, released)) =
-            (self.free.lock().pop()?, Arc::clone(&self.free), oneshot::channel());
+        let number = self.free.lock().pop()?;
+        let free = Arc::clone(&self.free);
+        let (release, released) = oneshot::channel();
         self.runtime.spawn(async move {
             let _ = tokio::time::timeout(EXCLUSIVE_FOR, released).await;
             free.lock().push(number);
@@ -94,7 +95,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn sleepers_delay_another_namespace_by_one_turn() {
         assert_eq!((parse_list("1,4-6\n"), parse_list("\n")), (vec![1, 4, 5, 6], vec![]));
-        let cpus = &Cpus::of(vec![7]);
+        let cpus = &Cpus::new(vec![7]);
         let began = tokio::time::Instant::now();
         let take = |namespace| async move {
             (cpus.take_if(true, namespace).await.unwrap(), began.elapsed().as_secs())

@@ -6,6 +6,8 @@ use std::time::Duration;
 
 use futures::stream::empty;
 use sandkeeper_agent_base::spec::SandboxSpec;
+use sandkeeper_agent_runtimes::runtime::supervisor::Channel;
+use sandkeeper_agent_runtimes::runtime::{JobError, Runtime, needs_supervisor};
 use sandkeeper_proto::v1::exec_output::Output;
 use sandkeeper_proto::v1::exec_task::Task;
 use sandkeeper_proto::v1::file_operation::Operation;
@@ -17,8 +19,6 @@ use uuid::Uuid;
 use super::exchange::{Parts, exchange, failure};
 use super::inputs::{Inputs, content_of, stdin_of};
 use super::outputs::{Budget, Capture};
-use sandkeeper_agent_runtimes::runtime::supervisor::Channel;
-use sandkeeper_agent_runtimes::runtime::{Runtime, needs_supervisor};
 
 /// How long the supervisor may take to write all files, or to read them.
 const FILES_TIMEOUT: Duration = Duration::from_secs(60);
@@ -38,17 +38,19 @@ pub(super) struct Files<'a> {
 impl Files<'_> {
     /// Returns the file with standard input, if there is one. Afterwards the supervisor is running, so that its start
     /// does not count towards the limits.
-    pub(super) async fn write(&mut self, inputs: &Arc<Inputs>) -> Result<Option<String>, String> {
+    pub(super) async fn write(&mut self, inputs: &Arc<Inputs>) -> Result<Option<String>, JobError> {
         let too_slow = |_| format!("the job's files were not written within {} s", FILES_TIMEOUT.as_secs());
         timeout(FILES_TIMEOUT, self.write_all(inputs))
             .await
             .map_err(too_slow)?
-            .map_err(|failure| failure.reason)
+            .map_err(|failure| failure.reason.into())
     }
 
     /// The files that do not arrive in time count as missing.
     pub(super) async fn collect(&self, result: &mut v1::JobResult) {
-        let budget = Budget(Budget::default().0.saturating_sub(result.stdout.len() + result.stderr.len()));
+        let budget = Budget {
+            bytes: Budget::default().bytes.saturating_sub(result.stdout.len() + result.stderr.len()),
+        };
         let _ = timeout(FILES_TIMEOUT, self.read_all(&mut result.files, budget)).await;
     }
 
@@ -106,8 +108,9 @@ impl Files<'_> {
 
     async fn read_all(&self, files: &mut Vec<v1::CollectedFile>, mut budget: Budget) {
         for path in &self.job.collect {
-            let mut content = Capture::new(budget.0, None);
-            let read = Operation::Read(v1::ReadOperation { offset: 0, length: Some(budget.0 as u64 + 1) });
+            let mut content = Capture::new(budget.bytes, None);
+            let read =
+                Operation::Read(v1::ReadOperation { offset: 0, length: Some(budget.bytes as u64 + 1) });
             let keep = |output| {
                 if let Output::Stdout(data) = output {
                     content.push(&data);

@@ -10,10 +10,11 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _, stream};
 use sandkeeper_agent_images::cluster_client::ClusterClient;
+use sandkeeper_agent_runtimes::runtime::JobError;
 use sandkeeper_async::blocking;
 use sandkeeper_proto::v1;
 
-use super::cache::{Cache, Entry};
+use super::cache::{Cache, CachedFile, Entry};
 
 /// The most input in one message to a supervisor.
 const CHUNK_BYTES: usize = 64 * 1024;
@@ -27,9 +28,17 @@ pub(super) struct Inputs {
     blobs: HashMap<String, Entry>,
 }
 
-/// The digest, the file and the size of each blob.
+/// The digest, the file and the size of each blob, as the agent sends them to the shim.
 pub(super) type Blobs = Vec<(String, PathBuf, u64)>;
 
+/// Where the data of a range is.
+#[derive(Clone, Copy)]
+struct Location<'a> {
+    /// The file of its blob.
+    path: &'a Path,
+    length: u64,
+    is_whole_file: bool,
+}
 pub(super) fn stdin_of(task: &v1::JobTask) -> v1::JobData {
     v1::JobData { content: task.stdin.clone(), blob: task.stdin_blob.clone() }
 }
@@ -56,7 +65,7 @@ impl Inputs {
         cluster: &ClusterClient,
         namespace: &str,
         task: &v1::JobTask,
-    ) -> Result<Self, String> {
+    ) -> Result<Self, JobError> {
         let ranges = ranges(task);
         let digests: BTreeSet<String> = ranges.iter().map(|range| range.digest.clone()).collect();
         let fetch = |digest: String| {
@@ -83,7 +92,7 @@ impl Inputs {
 
     pub(super) fn blobs(&self) -> Blobs {
         let describe = |(digest, entry): (&String, &Entry)| {
-            entry.get().map(|(path, size)| (digest.clone(), path.to_path_buf(), *size))
+            entry.get().map(|file| (digest.clone(), file.path.to_path_buf(), file.size))
         };
         self.blobs.iter().filter_map(describe).collect()
     }
@@ -94,21 +103,20 @@ impl Inputs {
         Ok(Self { blobs: blobs.into_iter().map(link).collect::<io::Result<_>>()?, cache, namespace })
     }
 
-    /// The file of a blob, the length of the range, and whether that is the whole file.
-    fn locate(&self, range: &v1::BlobRange) -> io::Result<(&Path, u64, bool)> {
-        let (path, size) =
+    fn locate(&self, range: &v1::BlobRange) -> io::Result<Location<'_>> {
+        let CachedFile { path, size } =
             self.blobs.get(&range.digest).and_then(|entry| entry.get()).ok_or(io::ErrorKind::NotFound)?;
         let rest = size.checked_sub(range.offset).filter(|rest| range.length <= Some(*rest));
         let outside =
             || io::Error::other(format!("a range exceeds the {size} bytes of blob {}", range.digest));
         let length = range.length.unwrap_or(rest.ok_or_else(outside)?);
-        Ok((path, length, length == *size))
+        Ok(Location { path, length, is_whole_file: length == *size })
     }
 
     /// Blocks.
     pub(super) fn read(&self, data: &v1::JobData) -> io::Result<Box<dyn BufRead + Send>> {
         let Some(range) = &data.blob else { return Ok(Box::new(Cursor::new(data.content.clone()))) };
-        let (path, length, _) = self.locate(range)?;
+        let Location { path, length, .. } = self.locate(range)?;
         let mut file = File::open(path)?;
         file.seek(SeekFrom::Start(range.offset))?;
         Ok(Box::new(BufReader::with_capacity(64 << 10, file.take(length))))
@@ -142,10 +150,10 @@ impl Inputs {
     /// A read-only file with this data and nothing else. Blocks.
     pub(super) fn expose(&self, data: Option<&v1::JobData>) -> io::Result<File> {
         let located = data.and_then(|data| data.blob.as_ref()).map(|range| self.locate(range)).transpose()?;
-        if let Some((path, _, true)) = located {
+        if let Some(Location { path, is_whole_file: true, .. }) = located {
             return self.cache.expose(path);
         }
-        let mut copy = self.cache.temporary(located.map_or(0, |(_, length, _)| length))?;
+        let mut copy = self.cache.temporary(located.map_or(0, |location| location.length))?;
         if let Some(data) = data {
             io::copy(&mut self.read(data)?, &mut copy)?;
         }

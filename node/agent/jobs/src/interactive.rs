@@ -6,21 +6,27 @@ use std::sync::mpsc::{RecvTimeoutError, channel};
 use std::time::{Duration, Instant};
 
 use nix::fcntl::{FcntlArg, fcntl};
+use sandkeeper_agent_runtimes::runtime::oci::{Clock, Delay};
 use sandkeeper_proto::v1::CaseStatus;
 use tempfile::NamedTempFile;
 use tokio_util::sync::CancellationToken;
 
 use super::jury::{Jury, Ruling};
 use super::program::{Finished, Program, Streams, pipe};
-use sandkeeper_agent_runtimes::runtime::oci::{Clock, Delay};
 
-/// How long an interactor may take to exit after a submission has crashed. Many crash when they are told that they lost.
+/// How long an interactor may take to exit after a submission has crashed. Many crash when they read that they have lost.
 const GRACE: Duration = Duration::from_millis(500);
 /// This much unread output means that a submission floods its interactor: half of a default pipe.
 const FLOOD_BYTES: u64 = 32 << 10;
 /// The largest pipe that needs no privilege. Node.js loses what a pipe has not taken when the program exits.
 const PIPE_BYTES: i32 = 1 << 20;
 
+/// One run of a submission, and what its interactor has decided.
+pub(super) struct Interaction {
+    pub(super) submitted: Finished,
+    /// `None`: the submission's own status counts.
+    pub(super) ruling: Option<Ruling>,
+}
 /// The interactor's verdict counts, unless the submission fails before the interactor rejects it. For `works`, see
 /// [`Jury::ruling`].
 pub(super) fn interact(
@@ -29,14 +35,14 @@ pub(super) fn interact(
     jury: &[Option<BorrowedFd<'_>>],
     spool: Option<&NamedTempFile>,
     works: impl FnOnce() -> io::Result<bool>,
-) -> io::Result<(Finished, Option<Ruling>)> {
+) -> io::Result<Interaction> {
     let stop = &CancellationToken::new();
-    let most = submission.run.limits.output.unwrap_or(u64::MAX);
-    let status = |finished: &io::Result<Finished>| finished.as_ref().ok().map(|(run, _)| run.status());
-    let (questions, to_submission) = pipe()?;
-    let (answers, to_interactor) = pipe()?;
+    let max_output = submission.run.limits.output.unwrap_or(u64::MAX);
+    let status = |finished: &io::Result<Finished>| finished.as_ref().ok().map(|run| run.result.status());
+    let (from_interactor, to_submission) = pipe()?;
+    let (from_submission, to_interactor) = pipe()?;
     let (ending, ended) = channel::<()>();
-    for pipe in [&questions, &answers] {
+    for pipe in [&from_interactor, &from_submission] {
         let _ = fcntl(pipe, FcntlArg::F_SETPIPE_SZ(PIPE_BYTES));
     }
     // The interactor sees the end of its input only when this is dropped, so it cannot reject a crash as a wrong answer.
@@ -45,18 +51,18 @@ pub(super) fn interact(
     let of_interactor = &Delay::default();
     let judge = move || {
         let judged = interactor.program.run(Streams {
-            stdin: answers.as_fd(),
+            stdin: from_submission.as_fd(),
             stdout: Some(to_submission),
             jury,
             spool,
             clock: Clock::with_peer(of_interactor, of_submission),
             stop: Some(stop),
         });
-        if !judged.as_ref().is_ok_and(|(run, _)| interactor.is_satisfied(run)) {
+        if !judged.as_ref().is_ok_and(|run| interactor.is_satisfied(&run.result)) {
             stop.cancel();
         }
         drop(ending);
-        let unread = drain(answers, most.saturating_add(1));
+        let unread = drain(from_submission, max_output.saturating_add(1));
         stop.cancel();
         io::Result::Ok((judged?, unread?))
     };
@@ -66,7 +72,7 @@ pub(super) fn interact(
             stdout: Some(to_interactor),
             clock: Clock::with_peer(of_submission, of_interactor),
             stop: Some(stop),
-            ..Streams::reading(questions.as_fd())
+            ..Streams::reading(from_interactor.as_fd())
         });
         if status(&submitted) == Some(CaseStatus::RuntimeError) {
             let crashed = Instant::now();
@@ -80,17 +86,18 @@ pub(super) fn interact(
             stop.cancel();
         }
         drop(held);
-        drain(questions, u64::MAX)?;
+        drain(from_interactor, u64::MAX)?;
         let (judged, unread) =
             judging.join().map_err(|_| io::Error::other("the interactor's thread panicked"))??;
         let submitted = submitted?;
-        let ruling =
-            if unread > most || (unread >= FLOOD_BYTES && judged.0.status() == CaseStatus::MemoryLimit) {
-                Some(Ruling::new(CaseStatus::OutputLimit, "the output floods the interactor".to_owned()))
-            } else {
-                (!failed_first).then(|| interactor.ruling(judged, &[], works)).transpose()?
-            };
-        Ok((submitted, ruling))
+        let ruling = if unread > max_output
+            || (unread >= FLOOD_BYTES && judged.result.status() == CaseStatus::MemoryLimit)
+        {
+            Some(Ruling::new(CaseStatus::OutputLimit, "the output floods the interactor".to_owned()))
+        } else {
+            (!failed_first).then(|| interactor.ruling(judged, &[], works)).transpose()?
+        };
+        Ok(Interaction { submitted, ruling })
     })
 }
 

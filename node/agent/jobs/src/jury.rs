@@ -88,7 +88,7 @@ impl<'a> Jury<'a> {
     /// For `output` and `works`, see [`testlib::verdict`].
     pub(super) fn ruling(
         &self,
-        (run, files): Finished,
+        Finished { result: run, files }: Finished,
         output: &[u8],
         works: impl FnOnce() -> io::Result<bool>,
     ) -> io::Result<Ruling> {
@@ -99,7 +99,7 @@ impl<'a> Jury<'a> {
                     return Ok(Ruling { award: Some(self.award(points)), ..ruling });
                 }
                 testlib::verdict(self.role, &run, output, works)
-                    .map(|(status, text)| Ruling::new(status, text))
+                    .map(|verdict| Ruling::new(verdict.status, verdict.comment))
             }
             CheckerStyle::Cms if exit_code(&run) == Some(0) => {
                 let award = Some(Award::Share(self.score("its output", &run.stdout, 1.0)?));
@@ -197,7 +197,7 @@ mod tests {
             };
             // A submission cannot fail the job with output that the checker quotes.
             let quoted = testlib::verdict("checker", &run(1), comment.as_bytes(), || Ok(false));
-            assert_eq!(quoted.unwrap().0, CaseStatus::WrongAnswer);
+            assert_eq!(quoted.unwrap().status, CaseStatus::WrongAnswer);
             let failure = testlib::verdict("checker", &run(3), b"", || Ok(true)).unwrap_err();
             assert!(failure.to_string().len() < 1_000);
             let points = testlib::points(&run(7)).and_then(number);

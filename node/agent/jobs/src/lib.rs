@@ -53,8 +53,9 @@ use self::inputs::Inputs;
 use self::record::Record;
 pub use self::shim::run_recorded;
 use self::shim::{Order, RAN, Ran, STARTED, Work, failed, interrupted};
-use sandkeeper_agent_runtimes::config::AgentConfig;
-use sandkeeper_agent_runtimes::runtime::Runtime;
+use sandkeeper_agent_runtimes::runtime::supervisor::ChannelParts;
+use sandkeeper_agent_runtimes::runtime::{JobError, Runtime};
+use sandkeeper_agent_settings::AgentConfig;
 use sandkeeper_agent_shared_shim::message;
 
 /// The lock of a job, in its sandbox's directory.
@@ -100,7 +101,7 @@ impl Jobs {
         let is_plain = task.run_memory_limit == 0;
         let result = self.boxed_run_once(runtime, sandbox, task).await;
         let may_be_running = is_plain && result.as_ref().is_ok_and(|result| result.exit_code.is_none());
-        let job = Some(result.unwrap_or_else(failed));
+        let job = Some(result.unwrap_or_else(|error| failed(error.reason)));
         publish.send_replace(Some(v1::TaskResult { job, ..v1::TaskResult::default() }));
         if may_be_running {
             tokio::time::sleep(KILL_DELAY).await;
@@ -116,7 +117,7 @@ impl Jobs {
         runtime: &'a dyn Runtime,
         sandbox: &'a SandboxSpec,
         task: v1::JobTask,
-    ) -> BoxFuture<'a, Result<v1::JobResult, String>> {
+    ) -> BoxFuture<'a, Result<v1::JobResult, JobError>> {
         Box::pin(self.run_once(runtime, sandbox, task))
     }
 
@@ -126,7 +127,7 @@ impl Jobs {
         runtime: &dyn Runtime,
         sandbox: &SandboxSpec,
         task: v1::JobTask,
-    ) -> Result<v1::JobResult, String> {
+    ) -> Result<v1::JobResult, JobError> {
         let directory =
             runtime.directory(&sandbox.sandbox_id).ok_or("this agent's runtime cannot run jobs")?;
         let lock =
@@ -142,8 +143,8 @@ impl Jobs {
         if let Some(working_dir) = ran.working_dir.filter(|_| result.exit_code.is_some()) {
             Files { working_dir, ..files }.collect(&mut result).await;
         }
-        let most = task.max_result_bytes as usize;
-        if most > 0 && result.encoded_len() > most {
+        let max_bytes = task.max_result_bytes as usize;
+        if max_bytes > 0 && result.encoded_len() > max_bytes {
             match self.upload(&sandbox.namespace, result.clone()).await {
                 Ok(digest) => {
                     result.full_result =
@@ -151,18 +152,18 @@ impl Jobs {
                 }
                 Err(error) if result.error.is_empty() => {
                     result.error = format!(
-                        "the outputs were cut to {most} bytes, because they cannot be stored as a blob: {error}"
+                        "the outputs were cut to {max_bytes} bytes, because they cannot be stored as a blob: {error}"
                     );
                 }
                 Err(_) => {}
             }
-            outputs::shrink(&mut result, most);
+            outputs::shrink(&mut result, max_bytes);
         }
         Ok(result)
     }
 
     /// After an error, the command was not started.
-    async fn run_in_shim(&self, files: &mut Files<'_>, dir: &Path, lock: File) -> Result<Ran, String> {
+    async fn run_in_shim(&self, files: &mut Files<'_>, dir: &Path, lock: File) -> Result<Ran, JobError> {
         let runtime = files.runtime;
         let sandbox = files.sandbox;
         let task = files.job;
@@ -177,7 +178,7 @@ impl Jobs {
             let stdin_path = files.write(&inputs).await?;
             let subject = runtime.subject(id).await.map_err(|error| error.to_string())?.for_shim().await;
             let channel = files.connect().await.map_err(|failure| failure.reason)?;
-            let (checks, open) = channel.into_parts().map_err(cannot_reach)?;
+            let ChannelParts { checks, files: open } = channel.into_parts().map_err(cannot_reach)?;
             let command = Command { checks, subject, working_dir: files.working_dir.clone(), stdin_path };
             (Work::Command(Box::new(command)), open)
         } else {
@@ -191,9 +192,10 @@ impl Jobs {
         let blobs = inputs.blobs();
         let reserve = self.cache.reserve;
         let order = Order { sandbox: sandbox.clone(), dir: dir.to_owned(), liveness, blobs, reserve, work };
-        let (_, mut socket) = guards.job_shim.connect().await.map_err(cannot_reach)?;
+        let mut socket = guards.job_shim.connect_or_spawn().await.map_err(cannot_reach)?.socket;
         message::send(&mut socket, &order, task, open).await.map_err(cannot_reach)?;
-        Ok(message::receive(&mut socket).await.map(|((), ran, _)| ran).unwrap_or_default())
+        let response: io::Result<message::Received<(), Ran>> = message::read(&mut socket).await;
+        Ok(response.map(|response| response.body).unwrap_or_default())
     }
 
     /// Returns the digest.

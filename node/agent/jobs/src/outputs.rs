@@ -32,11 +32,14 @@ impl<'a> Capture<'a> {
         self.kept.extend_from_slice(&data[..data.len().min(free)]);
         self.is_truncated |= data.len() > free;
     }
+}
 
-    /// The bytes, and whether there were more.
-    pub(super) fn finish(self) -> (Bytes, bool) {
-        (self.kept.into(), self.is_truncated)
-    }
+/// Gives a run its captured streams.
+pub(super) fn set_streams(run: &mut v1::CaseResult, stdout: Capture<'_>, stderr: Capture<'_>) {
+    run.stdout = stdout.kept.into();
+    run.stdout_truncated = stdout.is_truncated;
+    run.stderr = stderr.kept.into();
+    run.stderr_truncated = stderr.is_truncated;
 }
 
 impl Write for Capture<'_> {
@@ -51,11 +54,13 @@ impl Write for Capture<'_> {
 }
 
 /// The bytes that a job's result can still take.
-pub(super) struct Budget(pub(super) usize);
+pub(super) struct Budget {
+    pub(super) bytes: usize,
+}
 
 impl Default for Budget {
     fn default() -> Self {
-        Self(MAX_BYTES)
+        Self { bytes: MAX_BYTES }
     }
 }
 
@@ -64,16 +69,17 @@ impl Budget {
         for (data, is_truncated) in
             [(&mut run.stdout, &mut run.stdout_truncated), (&mut run.stderr, &mut run.stderr_truncated)]
         {
-            cut(data, is_truncated, self.0);
-            self.0 -= data.len();
+            cut(data, is_truncated, self.bytes);
+            self.bytes -= data.len();
         }
     }
 
     /// `content` is limited to this budget. `None`: nothing is left of it.
     pub(super) fn keep_file(&mut self, path: String, content: Capture<'_>) -> Option<v1::CollectedFile> {
-        let (content, truncated) = content.finish();
-        let file = (self.0 > 0).then_some(v1::CollectedFile { path, content, truncated })?;
-        self.0 = self.0.saturating_sub(file.encoded_len() + 4);
+        let truncated = content.is_truncated;
+        let content = content.kept.into();
+        let file = (self.bytes > 0).then_some(v1::CollectedFile { path, content, truncated })?;
+        self.bytes = self.bytes.saturating_sub(file.encoded_len() + 4);
         Some(file)
     }
 }

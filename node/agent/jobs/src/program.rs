@@ -6,15 +6,15 @@ use std::os::fd::{AsFd as _, BorrowedFd, OwnedFd};
 
 use nix::sys::statfs::{TMPFS_MAGIC, fstatfs};
 use rustix::fs::{Mode, fchmod};
+use sandkeeper_agent_runtimes::runtime::oci::{Clock, Completed, Outputs, Runner, Runners, Sink};
 use sandkeeper_agent_shim::runner::protocol::{Limits, NewFile, Run};
 use sandkeeper_proto::v1;
 use tempfile::NamedTempFile;
 use tokio_util::sync::CancellationToken;
 
 use super::inputs::{Inputs, content_of};
-use super::outputs::Capture;
+use super::outputs::{Capture, set_streams};
 use super::verdict::{self, USUAL_STACK};
-use sandkeeper_agent_runtimes::runtime::oci::{Clock, Outputs, Runner, Runners};
 
 /// How much of each stream of a compiler is kept, and how much it may write.
 const COMPILER_KEPT: usize = 64 << 10;
@@ -51,8 +51,19 @@ impl<'a> Streams<'a> {
     }
 }
 
-/// The result of a run, and the files to collect.
-pub(super) type Finished = (v1::CaseResult, Vec<(String, File)>);
+/// A run that has ended.
+pub(super) struct Finished {
+    pub(super) result: v1::CaseResult,
+    /// The files to collect, by path.
+    pub(super) files: Vec<(String, File)>,
+}
+
+/// A program whose files are in place, and whose compiler has run.
+pub(super) struct Compiled<P> {
+    pub(super) program: P,
+    /// `None`: it has no compiler.
+    pub(super) compiler_result: Option<v1::CaseResult>,
+}
 
 /// What the programs of a job share.
 #[derive(Clone, Copy)]
@@ -64,10 +75,11 @@ pub(super) struct Context<'a> {
 }
 
 impl<'a> Context<'a> {
-    /// Also returns the result of its compiler.
-    pub(super) fn submission(self) -> io::Result<(Program<'a>, Option<v1::CaseResult>)> {
+    /// Prepares the submission.
+    pub(super) fn submission(self) -> io::Result<Compiled<Program<'a>>> {
         let task = self.task;
-        let (runner, compiled) = self.prepare(&task.files, task.compile.as_deref())?;
+        let Compiled { program: runner, compiler_result } =
+            self.prepare(&task.files, task.compile.as_deref())?;
         let limits = verdict::limits(task, task.run_memory_limit);
         let run = Run {
             command: task.command.clone(),
@@ -77,7 +89,7 @@ impl<'a> Context<'a> {
             output_file: task.output_file.clone(),
             ..Run::default()
         };
-        Ok((Program { runner, run, kept: task.output_limit as usize }, compiled))
+        Ok(Compiled { program: Program { runner, run, kept: task.output_limit as usize }, compiler_result })
     }
 
     /// Writes the files, and runs the compiler.
@@ -85,18 +97,18 @@ impl<'a> Context<'a> {
         self,
         files: &[v1::JobFile],
         compile: Option<&v1::JobCompile>,
-    ) -> io::Result<(Runner<'a>, Option<v1::CaseResult>)> {
+    ) -> io::Result<Compiled<Runner<'a>>> {
         let open = |file: &v1::JobFile| {
             let content = self.inputs.expose(Some(&content_of(file)))?;
             Ok((NewFile { path: file.path.clone(), executable: file.executable }, content))
         };
         let runner = self.runners.start(None, files.iter().map(open), self.cancelled)?;
-        let Some(compile) = compile else { return Ok((runner, None)) };
+        let Some(compile) = compile else { return Ok(Compiled { program: runner, compiler_result: None }) };
         let limits = tool_limits(compile.time_limit, compile.memory_limit, COMPILER_OUTPUT);
         let run = Run { command: compile.command.clone(), limits, keeps_files: true, ..Run::default() };
         let compiler = Program { runner, run, kept: COMPILER_KEPT };
-        let (compiled, _) = compiler.run(Streams::reading(self.inputs.expose(None)?.as_fd()))?;
-        Ok((compiler.runner, Some(compiled)))
+        let Finished { result, .. } = compiler.run(Streams::reading(self.inputs.expose(None)?.as_fd()))?;
+        Ok(Compiled { program: compiler.runner, compiler_result: Some(result) })
     }
 }
 
@@ -141,9 +153,17 @@ impl Program<'_> {
         let spool = streams.spool.filter(|_| file.is_none()).map(NamedTempFile::as_file);
         let mut stdout = Capture::new(kept, spool);
         let mut stderr = Capture::new(self.kept, None);
-        let outputs = Outputs { pipes: [(output, &mut stdout), (errors, &mut stderr)], file };
-        run.collect.extend((!run.output_file.is_empty()).then(|| run.output_file.clone()));
-        let (mut measured, mut collected) =
+        let outputs = Outputs {
+            pipes: [
+                Sink { pipe: output, destination: &mut stdout },
+                Sink { pipe: errors, destination: &mut stderr },
+            ],
+            file,
+        };
+        if !run.output_file.is_empty() {
+            run.collect.push(run.output_file.clone());
+        }
+        let Completed { mut measured, files: mut collected } =
             self.runner.run(&run, files, outputs, streams.clock, streams.stop)?;
         // The output file is a link, and is collected only if the command has replaced it.
         let replaced = collected.pop_if(|(path, _)| *path == run.output_file);
@@ -160,9 +180,8 @@ impl Program<'_> {
             measured.output_bytes += io::copy(&mut file.take(most), &mut stdout)?;
         }
         let mut result = verdict::of_run(&measured, &self.run.limits);
-        (result.stdout, result.stdout_truncated) = stdout.finish();
-        (result.stderr, result.stderr_truncated) = stderr.finish();
-        Ok((result, collected))
+        set_streams(&mut result, stdout, stderr);
+        Ok(Finished { result, files: collected })
     }
 }
 

@@ -55,7 +55,9 @@ impl<'a> Scores<'a> {
                 _ => CaseStatus::PartiallyAccepted,
             });
         }
-        self.failed.extend((!passes(result)).then_some(&*case.group));
+        if !passes(result) {
+            self.failed.insert(&case.group);
+        }
     }
 
     /// Adds the cases that were not reached, the scores, and the summaries.

@@ -8,6 +8,9 @@ use std::time::Duration;
 
 use sandkeeper_agent_base::files;
 use sandkeeper_agent_base::spec::SandboxSpec;
+use sandkeeper_agent_runtimes::runtime::oci::{Runners, RunnersSpec};
+use sandkeeper_agent_runtimes::runtime::{JobError, Liveness};
+use sandkeeper_agent_shared_shim::{self as shared_shim, JOBS, message, own_directory};
 use sandkeeper_async::blocking;
 use sandkeeper_proto::v1::{self, JobStatus};
 use sandkeeper_volumes::Reserve;
@@ -23,9 +26,6 @@ use super::cpus::Cpus;
 use super::inputs::{Blobs, Inputs};
 use super::program::Context;
 use super::record::Record;
-use sandkeeper_agent_runtimes::runtime::Liveness;
-use sandkeeper_agent_runtimes::runtime::oci::{Runners, RunnersSpec};
-use sandkeeper_agent_shared_shim::{self as shared_shim, JOBS, message, own_directory};
 
 /// In the sandbox's directory: an encoded `JobResult`, which is [`interrupted`] from before the command starts.
 pub(super) const STARTED: &str = "job";
@@ -79,16 +79,17 @@ pub async fn serve(data_dir: PathBuf) -> io::Result<()> {
 
 impl Shim {
     async fn handle(self: Arc<Self>, mut socket: UnixStream) -> io::Result<()> {
-        let (order, task, mut files): (Order, _, _) = message::receive(&mut socket).await?;
+        let message::Received::<Order, _> { header: order, body: task, mut files } =
+            message::read(&mut socket).await?;
         let _lock = files.pop();
         let liveness = order.liveness.clone();
         let ran = tokio::select! {
             ran = Box::pin(self.run(order, task, files)) => ran,
             () = async { liveness.until_ended().await; tokio::time::sleep(END_GRACE).await } => {
-                Err("the sandbox ended before the job did".to_owned())
+                Err("the sandbox ended before the job did".into())
             }
         };
-        let ran = ran.unwrap_or_else(|error| Ran { result: Some(failed(error)), working_dir: None });
+        let ran = ran.unwrap_or_else(|error| Ran { result: Some(failed(error.reason)), working_dir: None });
         message::send(&mut socket, &(), &ran, Vec::new()).await
     }
 
@@ -98,7 +99,7 @@ impl Shim {
         order: Order,
         task: v1::JobTask,
         files: Vec<OwnedFd>,
-    ) -> Result<Ran, String> {
+    ) -> Result<Ran, JobError> {
         let Order { sandbox, dir, blobs, reserve, work, .. } = order;
         let shim = Arc::clone(&self);
         let namespace = sandbox.namespace.clone();
@@ -133,7 +134,7 @@ impl Shim {
         task: v1::JobTask,
         runners: Runners,
         inputs: Inputs,
-    ) -> Result<v1::JobResult, String> {
+    ) -> Result<v1::JobResult, JobError> {
         let (sender, result) = oneshot::channel();
         let cancelled = CancellationToken::new();
         let _cancel_on_drop = cancelled.clone().drop_guard();
@@ -143,7 +144,7 @@ impl Shim {
         };
         let started = std::thread::Builder::new().name("job".to_owned()).spawn(judge);
         started.map_err(|error| format!("cannot start a thread: {error}"))?;
-        result.await.map_err(|_| "the job's thread panicked".to_owned())
+        result.await.map_err(|_| "the job's thread panicked".into())
     }
 }
 
@@ -152,10 +153,10 @@ impl Shim {
 pub async fn run_recorded(
     dir: &Path,
     working_dir: Option<String>,
-    run: impl Future<Output = Result<v1::JobResult, String>>,
-) -> Result<v1::JobResult, String> {
+    run: impl Future<Output = Result<v1::JobResult, JobError>>,
+) -> Result<v1::JobResult, JobError> {
     Record(dir.join(STARTED)).store(&interrupted()).await?;
-    let ran = Ran { result: Some(run.await.unwrap_or_else(failed)), working_dir };
+    let ran = Ran { result: Some(run.await.unwrap_or_else(|error| failed(error.reason))), working_dir };
     Record(dir.join(RAN)).finish(&ran).await;
     Ok(ran.result.unwrap_or_default())
 }

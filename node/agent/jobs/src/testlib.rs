@@ -76,21 +76,30 @@ fn rejects(run: &v1::CaseResult) -> bool {
     run.status() == CaseStatus::RuntimeError && matches!(run.exit_code, Some(1 | 2 | 4 | 7 | 8))
 }
 
-/// Returns the verdict and the comment. After a crash, `works` tries the program without the submission's output.
+/// What a checker or an interactor has decided.
+#[derive(Debug)]
+pub(super) struct Verdict {
+    pub(super) status: CaseStatus,
+    pub(super) comment: String,
+}
+
+/// Interprets a run. After a crash, `works` tries the program without the submission's output.
 pub(super) fn verdict(
     role: &str,
     run: &v1::CaseResult,
     output: &[u8],
     works: impl FnOnce() -> io::Result<bool>,
-) -> io::Result<(CaseStatus, String)> {
+) -> io::Result<Verdict> {
     let text = String::from_utf8_lossy(comment(run)).trim().to_owned();
     if has_decided(run, output) {
-        return Ok((if rejects(run) { CaseStatus::WrongAnswer } else { CaseStatus::Accepted }, text));
+        let status = if rejects(run) { CaseStatus::WrongAnswer } else { CaseStatus::Accepted };
+        return Ok(Verdict { status, comment: text });
     }
     if rejects(run) && !DEFECT.is_match(comment(run)) && works()? {
         let error =
             text.lines().rfind(|line| line.contains("Error") || line.contains("Exception")).unwrap_or(&text);
-        return Ok((CaseStatus::WrongAnswer, format!("the {role} has crashed on this output: {error}")));
+        let comment = format!("the {role} has crashed on this output: {error}");
+        return Ok(Verdict { status: CaseStatus::WrongAnswer, comment });
     }
     Err(failure(role, &run.message, text))
 }
