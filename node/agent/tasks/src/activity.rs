@@ -5,14 +5,14 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use prost::Message as _;
+use sandkeeper_agent_activity::Activity;
 use sandkeeper_agent_base::causes::with_causes;
 use sandkeeper_agent_base::logs::Wanted;
+use sandkeeper_agent_runtimes::runtime::Tasks;
 use sandkeeper_proto::v1::exec_output::Output;
 use sandkeeper_proto::v1::{self, TunnelFailureKind};
 
 use super::{CHUNK, Failure, Up};
-use sandkeeper_agent_activity::Activity;
-use sandkeeper_agent_runtimes::runtime::Tasks;
 
 pub(super) async fn send(
     up: &Up,
@@ -24,6 +24,7 @@ pub(super) async fn send(
     if request.delete {
         let failed = |fault| Failure::new(TunnelFailureKind::Unspecified, with_causes(&fault));
         activity.delete(sandbox_id).await.map_err(failed)?;
+        // The caller may be gone.
         let _ = up.send(Output::Exited(v1::ExecExited::default())).await;
         return Ok(());
     }

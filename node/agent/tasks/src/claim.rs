@@ -1,17 +1,17 @@
-//! Tells a supervisor of a claim or a restore before the first connection to a port, because the program there may ask
+//! Notifies a supervisor of a claim or a restore before the first connection to a port, because the program there may ask
 //! for the sandbox's variables. Commands carry them by themselves.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use sandkeeper_agent_base::spec::{NetworkMode, SandboxSpec};
+use sandkeeper_agent_runtimes::runtime::Tasks;
+use sandkeeper_agent_runtimes::usage::InUse;
 use sandkeeper_proto::v1;
 use sandkeeper_proto::v1::exec_task::Task;
 use tokio::time::timeout;
 
 use super::Failure;
-use sandkeeper_agent_runtimes::runtime::Tasks;
-use sandkeeper_agent_runtimes::usage::InUse;
 
 /// How long a connection waits for the supervisor.
 const TIMEOUT: Duration = Duration::from_secs(5);

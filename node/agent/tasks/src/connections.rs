@@ -8,6 +8,7 @@ use futures::future::BoxFuture;
 use futures::stream;
 use parking_lot::Mutex;
 use sandkeeper_agent_base::causes::with_causes;
+use sandkeeper_agent_base::message_error;
 use sandkeeper_proto::v1::agent_service_client::AgentServiceClient;
 use sandkeeper_proto::{MAX_MESSAGE_BYTES, NODE_NAME_KEY, v1};
 use sandkeeper_transport::replay::{EXTRA_WINDOW, WINDOW};
@@ -28,7 +29,7 @@ const MAX_IDLE_TIME: Duration = Duration::from_secs(30);
 /// A connection gets no new tunnel after this age, so that a renewed certificate is used soon.
 const MAX_AGE: Duration = Duration::from_mins(10);
 /// How many connections are tried while a load balancer leads them to other nodes than the session's.
-const ATTEMPTS: usize = 32;
+const MAX_ATTEMPTS: usize = 32;
 /// So many failures in a row are reported, because a node that stops causes single ones.
 const REPORTED_FAILURES: u32 = 3;
 /// The pause after a spare connection has failed.
@@ -72,8 +73,18 @@ pub(crate) struct TunnelConnection {
     used: Instant,
 }
 
+message_error! {
+    /// Why a tunnel was not opened.
+    pub(crate) struct DialError;
+}
+
+/// A call of `Tunnel` that has reached the session's node.
+pub(crate) struct Reached {
+    pub(crate) connection: TunnelConnection,
+    pub(crate) reply: Reply,
+}
 /// What the session's node has responded to a tunnel's call.
-pub(crate) enum Reached {
+pub(crate) enum Reply {
     Joined(Box<Streaming<v1::TunnelDown>>),
     /// No caller waits for the tunnel. If `was_repeated`, an earlier attempt may have reached the caller.
     Unknown {
@@ -135,10 +146,7 @@ impl TunnelConnections {
     }
 
     /// Calls the session's node, on an idle connection or else on new ones. A tunnel id works once, so a repeat is safe.
-    pub(crate) async fn reach(
-        &self,
-        attempt: &mut impl Attempt,
-    ) -> Result<(TunnelConnection, Reached), String> {
+    pub(crate) async fn reach(&self, attempt: &mut impl Attempt) -> Result<Reached, DialError> {
         let idle = {
             let mut state = self.0.state.lock();
             let idle = state.idle.pop();
@@ -152,40 +160,41 @@ impl TunnelConnections {
         &self,
         mut idle: Option<TunnelConnection>,
         attempt: &mut impl Attempt,
-    ) -> Result<(TunnelConnection, Reached), String> {
+    ) -> Result<Reached, DialError> {
         let node = self.0.state.lock().node.clone();
         let mut was_repeated = false;
         let mut error = String::new();
-        for _ in 0..ATTEMPTS {
+        for _ in 0..MAX_ATTEMPTS {
             let was_idle = idle.is_some();
             let mut connection = idle.take().unwrap_or_else(|| self.connect());
-            let reached = match timeout(CALL_TIMEOUT, attempt.call(&mut connection.client)).await {
-                Ok(Ok(response)) => Ok(Reached::Joined(Box::new(response.into_inner()))),
+            let reply = match timeout(CALL_TIMEOUT, attempt.call(&mut connection.client)).await {
+                Ok(Ok(response)) => Ok(Reply::Joined(Box::new(response.into_inner()))),
                 Ok(Err(status)) if status.code() == Code::NotFound => {
                     // A node before release 0.4.0 does not name itself.
                     if status.metadata().get(NODE_NAME_KEY).is_some_and(|name| *name != node) {
                         error = format!("its connections for {node} reach other nodes");
                         continue;
                     }
-                    Ok(Reached::Unknown { was_repeated })
+                    Ok(Reply::Unknown { was_repeated })
                 }
                 Ok(Err(status)) => Err(with_causes(&status)),
                 Err(_) => Err(format!("no response within {CALL_TIMEOUT:?}")),
             };
-            match reached {
-                Ok(reached) => {
+            match reply {
+                Ok(reply) => {
                     self.record_success();
-                    return Ok((connection, reached));
+                    return Ok(Reached { connection, reply });
                 }
                 Err(why) => error = why,
             }
+            // An idle connection may have broken unnoticed, so only the failure of a new one is final.
             if !was_idle {
                 break;
             }
             was_repeated = true;
         }
         self.record_failure(&error);
-        Err(error)
+        Err(error.into())
     }
 
     /// Keeps a connection whose tunnel has ended.
@@ -213,7 +222,9 @@ impl TunnelConnections {
 
     fn record_success(&self) {
         let mut state = self.0.state.lock();
-        if std::mem::take(&mut state.failures) >= REPORTED_FAILURES {
+        let was_reported = state.failures >= REPORTED_FAILURES;
+        state.failures = 0;
+        if was_reported {
             tracing::info!(node = state.node, "tunnels to the control node work again");
         }
     }
@@ -240,7 +251,7 @@ async fn add_spares(shared: Weak<Shared>) {
         && connections.0.state.lock().needs_connection()
     {
         match connections.reach_from(None, &mut Test).await {
-            Ok((connection, _)) => connections.keep(connection),
+            Ok(Reached { connection, .. }) => connections.keep(connection),
             Err(_) => sleep(RETRY_PAUSE).await,
         }
     }

@@ -9,6 +9,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::Channel;
 
+use super::connections::{DialError, Reply};
 use super::{Down, Tunnel, Up};
 use crate::connections::{Attempt, Calling, Reached, TunnelConnection, TunnelConnections};
 
@@ -44,21 +45,25 @@ pub(super) fn prepare(tunnel_id: String) -> (Tunnel, Dial) {
 
 impl Dial {
     /// Returns the connection once the node has joined the tunnel to its caller.
-    pub(super) async fn run(mut self, connections: &TunnelConnections) -> Result<TunnelConnection, String> {
-        match connections.reach(&mut self.call).await? {
-            (connection, Reached::Joined(messages)) => {
+    pub(super) async fn run(
+        mut self,
+        connections: &TunnelConnections,
+    ) -> Result<TunnelConnection, DialError> {
+        let Reached { connection, reply } = connections.reach(&mut self.call).await?;
+        match reply {
+            Reply::Joined(messages) => {
                 // Both fail only if the tunnel has ended.
                 let _ = self.call.hand_over.map(|request| request.send(self.call.queue));
                 let _ = self.down.send((*messages).scan((), |(), message| ready(message.ok())).boxed());
                 Ok(connection)
             }
-            (connection, Reached::Unknown { was_repeated }) => {
+            Reply::Unknown { was_repeated } => {
                 connections.keep(connection);
                 // Nobody has learned the id of the task, so it need not wait for a resume.
                 let close = (!was_repeated)
                     .then(|| v1::TunnelDown { input: None, frame: Some(TaskClose::Now.into()) });
                 let _ = self.down.send(stream::iter(close).boxed());
-                Err("its caller has gone".to_owned())
+                Err("its caller has gone".into())
             }
         }
     }

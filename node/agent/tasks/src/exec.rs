@@ -4,6 +4,10 @@ use std::collections::VecDeque;
 use std::convert::Infallible;
 
 use futures::StreamExt;
+use sandkeeper_agent_activity::{self as activity, Recorder, Recording};
+use sandkeeper_agent_runtimes::runtime::Tasks;
+use sandkeeper_agent_runtimes::runtime::exec::ExecError;
+use sandkeeper_agent_runtimes::runtime::supervisor::{Channel, Inputs, Outputs, Task};
 use sandkeeper_proto::v1;
 use sandkeeper_proto::v1::exec_input::Input;
 use sandkeeper_proto::v1::exec_output::Output;
@@ -12,10 +16,6 @@ use tokio::sync::{mpsc, watch};
 
 use super::input::{InputBuffer, Space};
 use super::{Down, Failure, Tunnel, Up, legacy};
-use sandkeeper_agent_activity::{self as activity, Recorder, Recording};
-use sandkeeper_agent_runtimes::runtime::Tasks;
-use sandkeeper_agent_runtimes::runtime::exec::ExecError;
-use sandkeeper_agent_runtimes::runtime::supervisor::{Channel, Inputs, Outputs, Task};
 
 /// A message that waits for the supervisor.
 type Queued = (v1::ExecInput, Space);
@@ -54,7 +54,9 @@ pub(super) async fn relay(
 ) -> Result<(), Failure> {
     let mut recording = recorder.and_then(|recorder| recorder.task(task));
     let result = forward(tunnel, buffer, connection, task, &mut recording).await;
-    if let (Some(recording), Err(failure)) = (&mut recording, &result) {
+    if let Some(recording) = &mut recording
+        && let Err(failure) = &result
+    {
         recording.break_off(&failure.reason);
     }
     result

@@ -36,14 +36,17 @@ pub struct InputBuffer {
 }
 
 /// The space of one message. Dropping it frees the space.
-pub(super) type Space = (OwnedSemaphorePermit, Permit);
+pub(super) struct Space {
+    _own: OwnedSemaphorePermit,
+    _shared: Permit,
+}
 
 impl InputBuffer {
     pub fn new(pool: Pool, claim: Claim) -> Self {
         Self { own: Arc::new(Semaphore::new(TUNNEL_BYTES)), pool, claim }
     }
 
-    /// Makes room for an [`EXTRA_WINDOW`].
+    /// Adds capacity for an [`EXTRA_WINDOW`].
     pub(super) fn widen(&self) {
         self.own.add_permits(EXTRA_WINDOW);
     }
@@ -52,6 +55,9 @@ impl InputBuffer {
     pub(super) async fn reserve(&self, bytes: usize) -> Result<Space, Full> {
         let size = (bytes + OVERHEAD).min(TUNNEL_BYTES);
         let own = Arc::clone(&self.own).acquire_many_owned(size as u32).await;
-        Ok((own.expect("the semaphore is never closed"), self.pool.take_many(&self.claim, size)?))
+        Ok(Space {
+            _own: own.expect("the semaphore is never closed"),
+            _shared: self.pool.take_many(&self.claim, size)?,
+        })
     }
 }

@@ -1,10 +1,14 @@
 //! Commands and copies in a container that has no supervisor: one that release 0.1.0 started, an adopted one, or one that
 //! no longer runs.
+//!
+//! Frozen: it gets fixes, but nothing new. Use a task of the supervisor, which [`super::exec`] relays.
 
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use futures::StreamExt;
+use sandkeeper_agent_runtimes::runtime::exec::{Exec, ExecRequest, ExecSpec, FilesTask, Size};
+use sandkeeper_agent_runtimes::runtime::{Tasks, needs_supervisor};
 use sandkeeper_proto::v1;
 use sandkeeper_proto::v1::exec_input::Input;
 use sandkeeper_proto::v1::exec_output::Output;
@@ -16,12 +20,10 @@ use tokio_util::sync::CancellationToken;
 
 use super::input::{InputBuffer, Space};
 use super::{CHUNK, Down, Failure, Gone, Tunnel, Up};
-use sandkeeper_agent_runtimes::runtime::exec::{Exec, ExecRequest, ExecSpec, FilesTask, Size};
-use sandkeeper_agent_runtimes::runtime::{Tasks, needs_supervisor};
 
 /// A command's children may keep its output open after it exits. Reading stops after the drain timeout, or after more
 /// than any pipe holds (fs.pipe-max-size).
-const MOST_OF_A_PIPE: usize = 1024 * 1024;
+const MAX_PIPE_BYTES: usize = 1024 * 1024;
 /// A terminal's end-of-input character, Ctrl-D.
 const END_OF_TRANSMISSION: Bytes = Bytes::from_static(b"\x04");
 
@@ -69,8 +71,8 @@ async fn join(up: &Up, down: &mut Down, buffer: &InputBuffer, exec: Exec) -> Res
     if up.send(Output::Started(started)).await.is_err() {
         return Ok(());
     }
-    let (typed, waiting) = mpsc::unbounded_channel();
-    let read_input = InputReader { typed: Some(typed), buffer, requests, is_terminal }.listen(down);
+    let (queue, waiting) = mpsc::unbounded_channel();
+    let read_input = InputReader { queue: Some(queue), buffer, requests, is_terminal }.listen(down);
     let ended = CancellationToken::new();
     let work = async {
         let end = async {
@@ -80,14 +82,15 @@ async fn join(up: &Up, down: &mut Down, buffer: &InputBuffer, exec: Exec) -> Res
         };
         let stderr = async {
             match stderr {
-                Some(stderr) => show(stderr, Output::Stderr, up, &ended, silence).await,
+                Some(stderr) => forward_output(stderr, Output::Stderr, up, &ended, silence).await,
                 None => Ok(()),
             }
         };
-        let (end, out, err) = tokio::join!(end, show(stdout, Output::Stdout, up, &ended, silence), stderr);
+        let (end, out, err) =
+            tokio::join!(end, forward_output(stdout, Output::Stdout, up, &ended, silence), stderr);
         (end, out.and(err))
     };
-    let (end, shown) = tokio::select! {
+    let (end, forwarded) = tokio::select! {
         done = work => done,
         // Dropping these stops the command.
         result = read_input => return result,
@@ -99,7 +102,7 @@ async fn join(up: &Up, down: &mut Down, buffer: &InputBuffer, exec: Exec) -> Res
             format!("cannot determine the command's exit status: {reason}"),
         )
     })?;
-    if shown.is_ok() {
+    if forwarded.is_ok() {
         // The caller may be gone.
         let _ = up.send(Output::Exited(v1::ExecExited { exit_code, usage: None })).await;
     }
@@ -107,12 +110,12 @@ async fn join(up: &Up, down: &mut Down, buffer: &InputBuffer, exec: Exec) -> Res
 }
 
 /// Queued input. Dropping it frees its share of the buffer.
-type Typed = (Bytes, Space);
+type Queued = (Bytes, Space);
 
 /// Reads the caller's messages to a command.
 struct InputReader<'a> {
     /// `None` once its standard input has ended.
-    typed: Option<mpsc::UnboundedSender<Typed>>,
+    queue: Option<mpsc::UnboundedSender<Queued>>,
     buffer: &'a InputBuffer,
     requests: mpsc::Sender<ExecRequest>,
     is_terminal: bool,
@@ -124,14 +127,14 @@ impl InputReader<'_> {
         while let Some(message) = down.next().await {
             let request = match message.input.and_then(|input| input.input) {
                 Some(Input::Stdin(bytes)) => {
-                    self.take(bytes).await?;
+                    self.enqueue(bytes).await?;
                     continue;
                 }
                 Some(Input::EndOfStdin(_)) => {
                     if self.is_terminal {
-                        self.take(END_OF_TRANSMISSION).await?;
+                        self.enqueue(END_OF_TRANSMISSION).await?;
                     }
-                    self.typed = None;
+                    self.queue = None;
                     continue;
                 }
                 Some(Input::Resize(wire)) => ExecRequest::Resize(size(wire)),
@@ -145,11 +148,11 @@ impl InputReader<'_> {
     }
 
     /// Blocks only for callers that exceed the window.
-    async fn take(&self, bytes: Bytes) -> Result<(), Failure> {
-        let Some(typed) = &self.typed else { return Ok(()) };
+    async fn enqueue(&self, bytes: Bytes) -> Result<(), Failure> {
+        let Some(queue) = &self.queue else { return Ok(()) };
         let space = self.buffer.reserve(bytes.len()).await.map_err(|full| Failure::interrupted(&full))?;
         // The other end lives as long as the command.
-        let _ = typed.send((bytes, space));
+        let _ = queue.send((bytes, space));
         Ok(())
     }
 }
@@ -157,7 +160,7 @@ impl InputReader<'_> {
 /// Writes a command's input. Returns only when the caller is gone.
 async fn feed(
     mut stdin: Option<Box<dyn AsyncWrite + Send + Unpin>>,
-    mut waiting: mpsc::UnboundedReceiver<Typed>,
+    mut waiting: mpsc::UnboundedReceiver<Queued>,
     up: &Up,
 ) {
     while let Some((bytes, buffer_space)) = waiting.recv().await {
@@ -177,7 +180,7 @@ async fn feed(
 }
 
 /// Forwards a command's output until it ends.
-async fn show(
+async fn forward_output(
     mut from: impl AsyncRead + Unpin,
     output: fn(Bytes) -> Output,
     up: &Up,
@@ -186,7 +189,7 @@ async fn show(
 ) -> Result<(), Gone> {
     let mut buffer = BytesMut::new();
     // Both limits are totals for the output after the exit.
-    let mut rest = MOST_OF_A_PIPE;
+    let mut rest = MAX_PIPE_BYTES;
     let mut drain_timeout = silence;
     while rest > 0 {
         // Small reads share one allocation.

@@ -33,6 +33,7 @@ use std::time::Duration;
 use futures::StreamExt;
 use futures::future::BoxFuture;
 use futures::stream::BoxStream;
+
 use input::InputBuffer;
 pub use logs::Source;
 use nix::sys::resource::{Resource, getrlimit};
@@ -54,8 +55,8 @@ use crate::connections::TunnelConnections;
 use sandkeeper_agent_activity::{Activity, Recorder};
 use sandkeeper_agent_jobs::PendingResult;
 use sandkeeper_agent_runtimes::history::History;
-use sandkeeper_agent_runtimes::runtime::Runtime;
 use sandkeeper_agent_runtimes::runtime::exec::ExecError;
+use sandkeeper_agent_runtimes::runtime::{LogError, Runtime};
 use sandkeeper_agent_runtimes::usage::InUse;
 
 /// The most bytes in one message.
@@ -72,15 +73,27 @@ pub fn pool(max_tunnels: usize) -> Pool {
 /// What a tunnel is for.
 pub enum Purpose {
     /// The output of a sandbox, or why there is none.
-    Logs(Result<Source, String>, v1::LogsRequest),
+    Logs(Result<Source, LogError>, v1::LogsRequest),
     /// A command in a sandbox, or files.
-    Exec(Arc<dyn Runtime>, String, Box<v1::ExecTask>, Option<Recorder>),
-    /// A connection to a port of a sandbox, and the variables of the sandbox's claim.
-    Connect(Arc<dyn Runtime>, Arc<SandboxSpec>, v1::ConnectTask, BTreeMap<String, String>, Option<Recorder>),
+    Exec {
+        runtime: Arc<dyn Runtime>,
+        sandbox_id: String,
+        task: Box<v1::ExecTask>,
+        recorder: Option<Recorder>,
+    },
+    /// A connection to a port of a sandbox.
+    Connect {
+        runtime: Arc<dyn Runtime>,
+        sandbox: Arc<SandboxSpec>,
+        task: v1::ConnectTask,
+        /// The variables of the sandbox's claim.
+        claim_envs: BTreeMap<String, String>,
+        recorder: Option<Recorder>,
+    },
     /// A command, files or a connection that can be resumed.
     Open(Arc<dyn Runtime>, Arc<SandboxSpec>, Box<v1::ExecTask>, Caller),
-    /// The resume of such a task, for an owner.
-    Resume(Arc<dyn Runtime>, v1::ResumeTask, String),
+    /// The resume of such a task.
+    Resume { runtime: Arc<dyn Runtime>, resume: v1::ResumeTask, owner: String },
     /// The statistics of a sandbox, and its history if the caller wants it.
     Stats(Arc<dyn Runtime>, Arc<SandboxSpec>, Option<Arc<History>>),
     /// The result of a job or a build.
@@ -88,13 +101,16 @@ pub enum Purpose {
     /// A part of a build's log.
     BuildLog(sandkeeper_builder::Log, v1::BuildLogTask),
     /// What the proxy has decided about a sandbox.
-    EgressLog(Arc<dyn Runtime>, String),
+    EgressLog { runtime: Arc<dyn Runtime>, sandbox_id: String },
     /// The activity of a sandbox, which may be gone.
-    Activity(Arc<dyn Runtime>, Activity, String, v1::ActivityRequest),
+    Activity {
+        runtime: Arc<dyn Runtime>,
+        activity: Activity,
+        sandbox_id: String,
+        request: v1::ActivityRequest,
+    },
     /// An image of a container's files, for this namespace.
-    Commit(Arc<dyn Runtime>, String, String),
-    /// The same, with options.
-    CommitLayer(Arc<dyn Runtime>, String, String, v1::LayerCommitTask),
+    Commit { runtime: Arc<dyn Runtime>, sandbox_id: String, namespace: String, task: v1::LayerCommitTask },
     /// The pull of an image.
     Pull {
         /// The agent's images.
@@ -125,10 +141,12 @@ impl Purpose {
     /// Whether the work may begin before the node has confirmed that its caller still waits.
     fn may_begin_early(&self) -> bool {
         match self {
-            Self::Open(..) | Self::Logs(..) | Self::Stats(..) | Self::BuildLog(..) | Self::EgressLog(..) => {
-                true
-            }
-            Self::Exec(_, _, task, _) => has_no_effect(task),
+            Self::Open(..)
+            | Self::Logs(..)
+            | Self::Stats(..)
+            | Self::BuildLog(..)
+            | Self::EgressLog { .. } => true,
+            Self::Exec { task, .. } => has_no_effect(task),
             _ => false,
         }
     }
@@ -141,7 +159,7 @@ impl Purpose {
         caller: Caller,
     ) -> Self {
         match (request, sandbox) {
-            (Some(Message::Resume(resume)), _) => Self::Resume(runtime, resume, caller.owner),
+            (Some(Message::Resume(resume)), _) => Self::Resume { runtime, resume, owner: caller.owner },
             // The caller then repeats it as a plain task, which can read the files of a container that does not run.
             (
                 Some(Message::Open(v1::ExecStart {
@@ -186,14 +204,18 @@ impl Purpose {
     ) -> Self {
         let running = sandbox.filter(|sandbox| sandbox.phase == Phase::Running);
         match (&task.task, running.map(|sandbox| Arc::clone(&sandbox.order.spec))) {
-            (Some(Task::Connect(connect)), Some(spec)) => {
-                Self::Connect(runtime, spec, *connect, task.claim_envs, recorder)
-            }
+            (Some(Task::Connect(connect)), Some(spec)) => Self::Connect {
+                runtime,
+                sandbox: spec,
+                task: *connect,
+                claim_envs: task.claim_envs,
+                recorder,
+            },
             (Some(Task::Stats(stats)), Some(spec)) => {
                 Self::Stats(runtime, spec, history.filter(|_| stats.history))
             }
             (Some(Task::Connect(_) | Task::Stats(_)), None) => Self::NotRunning,
-            _ => Self::Exec(runtime, sandbox_id, Box::new(task), recorder),
+            _ => Self::Exec { runtime, sandbox_id, task: Box::new(task), recorder },
         }
     }
 }
@@ -320,12 +342,14 @@ async fn dial_and_serve(
     stop: CancellationToken,
 ) -> Option<InUse> {
     let (mut tunnel, dial) = dial::prepare(tunnel_id.clone());
+    // An early start saves a round trip. While tunnels keep failing, its work would only be wasted.
     let begins_early = connections.error().is_none() && purpose.as_ref().is_ok_and(Purpose::may_begin_early);
     let (joined, is_joined) = oneshot::channel();
     let dialling = async {
         let dialled = dial.run(connections).await;
-        let connection =
-            dialled.inspect_err(|error| tracing::warn!(tunnel_id, %server, error, "cannot open a tunnel"));
+        let connection = dialled.inspect_err(
+            |error| tracing::warn!(tunnel_id, %server, error = error.reason, "cannot open a tunnel"),
+        );
         let _ = joined.send(connection.is_ok());
         connection.ok()
     };
@@ -359,17 +383,17 @@ async fn work(
     is_waiting: &mut bool,
 ) -> Result<(), Failure> {
     if let Some(in_use) = in_use
-        && !matches!(purpose, Ok(Purpose::Resume(..)))
+        && !matches!(purpose, Ok(Purpose::Resume { .. }))
         && !in_use.is_thawed().await
     {
         return Err(Failure::frozen());
     }
     match purpose {
-        Ok(Purpose::Logs(source, request)) => logs::show(tunnel, source, &request).await,
-        Ok(Purpose::Exec(runtime, sandbox_id, task, recorder)) => {
+        Ok(Purpose::Logs(source, request)) => logs::stream(tunnel, source, &request).await,
+        Ok(Purpose::Exec { runtime, sandbox_id, task, recorder }) => {
             exec::run(tunnel, &buffer, &*runtime, &sandbox_id, *task, recorder).await
         }
-        Ok(Purpose::Connect(runtime, sandbox, task, claim_envs, recorder)) => {
+        Ok(Purpose::Connect { runtime, sandbox, task, claim_envs, recorder }) => {
             if let Some(in_use) = in_use {
                 claim::deliver(&*runtime, &sandbox, in_use, claim_envs).await;
             }
@@ -380,7 +404,7 @@ async fn work(
             let shim = Box::pin(resumable::open(&*runtime, &sandbox, *task, caller, in_use)).await?;
             resumable::relay(tunnel, shim, is_waiting).await
         }
-        Ok(Purpose::Resume(runtime, resume, owner)) => {
+        Ok(Purpose::Resume { runtime, resume, owner }) => {
             let shim = Box::pin(resumable::resume(&*runtime, resume, owner)).await?;
             resumable::relay(tunnel, shim, is_waiting).await
         }
@@ -389,7 +413,7 @@ async fn work(
         }
         Ok(Purpose::Job(result)) => job::run(tunnel, result).await,
         Ok(Purpose::BuildLog(log, task)) => job::read_log(tunnel, &log, &task).await,
-        Ok(Purpose::EgressLog(runtime, sandbox_id)) => {
+        Ok(Purpose::EgressLog { runtime, sandbox_id }) => {
             let log = match runtime.networks() {
                 Some(networks) => Box::pin(networks.egress_log(&sandbox_id)).await,
                 None => v1::EgressLog::default(),
@@ -400,13 +424,10 @@ async fn work(
                 .await;
             Ok(())
         }
-        Ok(Purpose::Activity(runtime, kept, sandbox_id, request)) => {
+        Ok(Purpose::Activity { runtime, activity: kept, sandbox_id, request }) => {
             Box::pin(activity::send(&tunnel.up, &*runtime, &kept, &sandbox_id, request)).await
         }
-        Ok(Purpose::Commit(runtime, sandbox_id, namespace)) => {
-            job::commit(tunnel, &*runtime, &sandbox_id, &namespace, v1::LayerCommitTask::default()).await
-        }
-        Ok(Purpose::CommitLayer(runtime, sandbox_id, namespace, task)) => {
+        Ok(Purpose::Commit { runtime, sandbox_id, namespace, task }) => {
             job::commit(tunnel, &*runtime, &sandbox_id, &namespace, task).await
         }
         Ok(Purpose::Pull { images, namespace, image }) => {

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use prost::Message;
 use sandkeeper_agent_base::logs::{Change, Clock, Position, Reader, Wanted};
+use sandkeeper_agent_runtimes::runtime::LogError;
 use sandkeeper_async::{Backoff, blocking};
 use sandkeeper_proto::v1::exec_output::Output;
 use sandkeeper_proto::v1::{self, TunnelFailureKind};
@@ -37,12 +38,12 @@ pub struct Source {
 }
 
 /// Sends the requested output until it ends or the caller disconnects.
-pub(super) async fn show(
+pub(super) async fn stream(
     tunnel: &mut Tunnel,
-    source: Result<Source, String>,
+    source: Result<Source, LogError>,
     request: &v1::LogsRequest,
 ) -> Result<(), Failure> {
-    let source = source.map_err(|reason| no_log(request, reason))?;
+    let source = source.map_err(|error| no_log(request, error.reason))?;
     tokio::select! {
         result = copy(&source, request, &tunnel.up) => result,
         () = Tunnel::gone(&mut tunnel.down) => Ok(()),
@@ -89,7 +90,7 @@ async fn read(mut reader: Reader, with_data: bool) -> Result<(Reader, v1::LogChu
 /// The next change of a followed log. After a rotation, the path names the new file, or none for a moment.
 async fn watch(source: &Source, request: &v1::LogsRequest) -> Option<Change> {
     let path = request.follow.then(|| source.path.clone())?;
-    blocking(move || Change::of(&path)).await
+    blocking(move || Change::watch(&path)).await
 }
 
 async fn until_changed(change: Option<Change>, not_before: Instant) {

@@ -5,6 +5,10 @@ use std::io;
 
 use futures::StreamExt;
 use sandkeeper_agent_base::spec::SandboxSpec;
+use sandkeeper_agent_runtimes::runtime::Tasks;
+use sandkeeper_agent_runtimes::runtime::supervisor::{ChannelParts, Frames};
+use sandkeeper_agent_runtimes::usage::InUse;
+use sandkeeper_agent_shared_shim::{Connection, format_name, is_gone, message, parse_name};
 use sandkeeper_proto::v1::exec_task::Task;
 use sandkeeper_proto::v1::{self, TaskClose, TunnelFailureKind};
 use sandkeeper_supervisor::frame;
@@ -14,10 +18,6 @@ use uuid::Uuid;
 
 use super::shim::{Caller, Open, Request, unknown_task};
 use super::{Failure, Tunnel, claim, connect};
-use sandkeeper_agent_runtimes::runtime::Tasks;
-use sandkeeper_agent_runtimes::runtime::supervisor::Frames;
-use sandkeeper_agent_runtimes::usage::InUse;
-use sandkeeper_agent_shared_shim::{is_gone, message, name_of, named};
 
 /// Returns the connection to the shim that has the new task. The task's id begins with the name of that shim.
 pub(super) async fn open(
@@ -34,8 +34,8 @@ pub(super) async fn open(
         )
     };
     // On a full disk, for example, a plain command may be what repairs it.
-    let (shim, mut socket) =
-        runtime.guards().ok_or_else(unsupported)?.task_shim.connect().await.map_err(|error| {
+    let Connection { process: shim, mut socket } =
+        runtime.guards().ok_or_else(unsupported)?.task_shim.connect_or_spawn().await.map_err(|error| {
             tracing::warn!(%error, "cannot start the shim of tasks; a task will not survive restarts");
             unsupported()
         })?;
@@ -45,11 +45,11 @@ pub(super) async fn open(
         }
         (None, connect::dial(runtime, sandbox, port).await?.into_files()?)
     } else {
-        let (checks, files) =
+        let ChannelParts { checks, files } =
             runtime.connect(&sandbox.sandbox_id).await?.ok_or_else(unsupported)?.into_parts()?;
         (Some(checks), files)
     };
-    let task_id = format!("{}-{}", name_of(shim), Uuid::new_v4().simple());
+    let task_id = format!("{}-{}", format_name(shim), Uuid::new_v4().simple());
     let open = Open { sandbox_id: sandbox.sandbox_id.clone(), task_id, caller, checks };
     message::send(&mut socket, &Request::Open(open), &task, files).await?;
     Ok(socket)
@@ -62,7 +62,7 @@ pub(super) async fn resume(
     owner: String,
 ) -> Result<UnixStream, Failure> {
     let v1::ResumeTask { sandbox_id, task_id, attempt, acknowledged } = resume;
-    let shim = task_id.rsplit_once('-').and_then(|(name, _)| named(name));
+    let shim = task_id.rsplit_once('-').and_then(|(name, _)| parse_name(name));
     let (guards, shim) = runtime.guards().zip(shim).ok_or_else(unknown_task)?;
     let mut socket = match guards.task_shim.connect_to(shim).await {
         Err(error) if is_gone(&error) => return Err(unknown_task()),

@@ -15,6 +15,10 @@ use std::os::fd::OwnedFd;
 use std::sync::{Arc, OnceLock};
 
 use parking_lot::Mutex;
+use sandkeeper_agent_activity::{self as activity, Recorder};
+use sandkeeper_agent_runtimes::duplex::Duplex;
+use sandkeeper_agent_runtimes::runtime::supervisor::{Channel, Checks};
+use sandkeeper_agent_shared_shim::{self as shared_shim, message};
 use sandkeeper_proto::v1::exec_task::Task;
 use sandkeeper_proto::v1::{self, TunnelFailureKind};
 use sandkeeper_transport::shares::{Claim, Pool};
@@ -25,10 +29,6 @@ use tokio::sync::mpsc;
 use self::session::{Resume, Session, Shares, refuse};
 use super::input::{self, InputBuffer};
 use super::{Failure, connect, exec, has_no_effect};
-use sandkeeper_agent_activity::{self as activity, Recorder};
-use sandkeeper_agent_runtimes::duplex::Duplex;
-use sandkeeper_agent_runtimes::runtime::supervisor::{Channel, Checks};
-use sandkeeper_agent_shared_shim::{self as shared_shim, message};
 
 #[derive(Serialize, Deserialize)]
 pub(super) enum Request {
@@ -63,8 +63,19 @@ pub struct Caller {
 struct Shim {
     /// By sandbox id and task id.
     tasks: Mutex<HashMap<(String, String), Entry>>,
-    /// The tasks, their unread input, their unacknowledged output, and their extra windows.
-    pools: OnceLock<[Pool; 4]>,
+    /// The first task creates them, because it carries the agent's setting.
+    pools: OnceLock<Pools>,
+}
+
+/// The limits that all tasks of a shim share.
+struct Pools {
+    tasks: Pool,
+    /// Bytes of unread input.
+    inputs: Pool,
+    /// Bytes of unacknowledged output.
+    outputs: Pool,
+    /// Extra windows.
+    wide: Pool,
 }
 
 #[derive(Clone)]
@@ -92,9 +103,10 @@ pub async fn serve() -> io::Result<()> {
 
 impl Shim {
     async fn handle(self: Arc<Self>, mut socket: UnixStream) -> io::Result<()> {
-        match message::receive(&mut socket).await? {
-            (Request::Open(open), task, files) => return self.run(socket, open, task, files).await,
-            (Request::Resume { sandbox_id, task_id, owner, attempt, acknowledged }, ..) => {
+        let message::Received { header, body: task, files } = message::read(&mut socket).await?;
+        match header {
+            Request::Open(open) => return self.run(socket, open, task, files).await,
+            Request::Resume { sandbox_id, task_id, owner, attempt, acknowledged } => {
                 let entry = self.tasks.lock().get(&(sandbox_id, task_id)).cloned();
                 match entry {
                     // If it has just ended, the caller's next attempt learns that.
@@ -125,8 +137,11 @@ impl Shim {
         let Caller { owner, namespace, is_operator, max_tunnels, recorder } = caller;
         let claim =
             if is_operator { Claim::operator(Some(&namespace)) } else { Claim::namespace(&namespace) };
-        let [tasks, inputs, outputs, wide] = self.pools.get_or_init(|| {
-            [super::pool, input::pool, session::pool, session::wide_pool].map(|pool| pool(max_tunnels))
+        let Pools { tasks, inputs, outputs, wide } = self.pools.get_or_init(|| Pools {
+            tasks: super::pool(max_tunnels),
+            inputs: input::pool(max_tunnels),
+            outputs: session::pool(max_tunnels),
+            wide: session::wide_pool(max_tunnels),
         });
         let _permit = match tasks.take(&claim) {
             Ok(permit) => permit,

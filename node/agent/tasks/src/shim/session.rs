@@ -6,6 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::StreamExt;
 use prost::Message as _;
+use sandkeeper_agent_runtimes::runtime::supervisor::Frames;
 use sandkeeper_failpoints::{Bug, planted};
 use sandkeeper_proto::v1::exec_output::Output;
 use sandkeeper_proto::v1::{self, TaskClose, TunnelFailureKind};
@@ -24,7 +25,6 @@ use tokio_stream::wrappers::UnboundedReceiverStream;
 
 use crate::input::{InputBuffer, wide_tasks};
 use crate::{Failure, Tunnel, Up};
-use sandkeeper_agent_runtimes::runtime::supervisor::Frames;
 
 /// A call that is silent for this long is detached. A control node takes 20 s to give up on a silent caller, and would
 /// then close the task.
@@ -169,7 +169,7 @@ impl Session {
             self.queue_frame();
             tokio::select! {
                 biased;
-                Some(resume) = resumes.recv() => match self.check(&resume) {
+                Some(resume) = resumes.recv() => match self.admit(&resume) {
                     Ok(()) => {
                         self.attempt = resume.attempt;
                         self.kept.acknowledge(resume.acknowledged);
@@ -198,7 +198,9 @@ impl Session {
         }
     }
 
-    fn check(&mut self, resume: &Resume) -> Result<(), Failure> {
+    /// Decides whether a resume may take over. One that arrives before the task has started ends the first call, so the
+    /// task never starts.
+    fn admit(&mut self, resume: &Resume) -> Result<(), Failure> {
         let oldest = self.kept.acknowledged();
         let newest = self.kept.last();
         if resume.attempt <= self.attempt {
@@ -259,7 +261,8 @@ impl Session {
             let wait = if call.is_confirmed { self.disconnect_grace } else { RESUME_WITHIN };
             return self.detach(wait);
         }
-        (call.is_confirmed, call.is_pinged) = (true, call.is_pinged || frame.ping);
+        call.is_confirmed = true;
+        call.is_pinged |= frame.ping;
         self.deadline = Instant::now() + SILENCE;
         self.kept.acknowledge(frame.acknowledged);
         if frame.disconnect_grace_millis > 0 {
@@ -279,7 +282,8 @@ impl Session {
     }
 
     fn take_input(&mut self, frame: v1::CallerFrame) {
-        let (expected, taken) = (self.received.sequence + 1, *self.taken.borrow());
+        let expected = self.received.sequence + 1;
+        let taken = *self.taken.borrow();
         if frame.input.is_none() || (1..expected).contains(&frame.sequence) {
             return;
         }
@@ -314,7 +318,7 @@ impl Session {
         if self.extra_window.is_some() { EXTRA_WINDOW } else { 0 }
     }
 
-    /// Widens the window of a task whose input flows, and has the next frame tell its caller.
+    /// Widens the window of a task whose input flows, and has the next frame announce that.
     fn count_consumed(&mut self, bytes: u64) {
         if self.counted_since.elapsed() > WIDEN_WITHIN {
             self.consumed = 0;
@@ -340,10 +344,11 @@ impl Session {
         {
             self.count_consumed(*bytes);
         }
-        if let (Some(Output::Stdout(data)), Some(call)) =
-            (message.output.as_mut().and_then(|output| output.output.as_mut()), &mut self.call)
-            && std::mem::take(&mut call.loses_byte)
+        if let Some(Output::Stdout(data)) = message.output.as_mut().and_then(|output| output.output.as_mut())
+            && let Some(call) = &mut self.call
+            && call.loses_byte
         {
+            call.loses_byte = false;
             *data = data.slice(1..);
         }
         if message.encoded_len() + FRAME_BYTES > frame::MAX_MESSAGE_BYTES {
@@ -367,8 +372,8 @@ impl Session {
         let extra_window = self.extra_window() as u64;
         let Some(call) = self.call.as_mut().filter(|call| call.unwritten.is_empty()) else { return };
         let taken = *self.taken.borrow();
-        if std::mem::take(&mut call.is_pinged) || taken.weight >= self.acknowledged.weight + ACKNOWLEDGE_AFTER
-        {
+        if call.is_pinged || taken.weight >= self.acknowledged.weight + ACKNOWLEDGE_AFTER {
+            call.is_pinged = false;
             self.acknowledged = taken;
             call.unwritten = encode(
                 v1::RunTaskResponse { acknowledged: taken.sequence, extra_window, ..Default::default() },
