@@ -7,17 +7,18 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use sandkeeper_agent_runtimes::runtime::Tasks;
+use sandkeeper_agent_runtimes::runtime::supervisor::Outputs;
 use sandkeeper_agent_shim::SandboxDir;
 use sandkeeper_async::blocking;
 use sandkeeper_proto::v1::exec_output::Output;
 use sandkeeper_proto::v1::exec_task::Task;
 use sandkeeper_proto::v1::{self, ActivityStatus};
+use sandkeeper_vocabulary::nanos::SECOND;
 use tokio::time::{Instant, timeout};
 
 use super::journal::Journal;
 use super::recording::{Recording, exit_of};
-use sandkeeper_agent_runtimes::runtime::Tasks;
-use sandkeeper_agent_runtimes::runtime::supervisor::Outputs;
 
 /// How many connections this process keeps in all, and for one sandbox.
 const MAX_FOLLOWED: usize = 1024;
@@ -32,7 +33,7 @@ const LIST_TIMEOUT: Duration = Duration::from_secs(1);
 /// More processes than a supervisor lists.
 const MAX_LISTED: usize = 4096;
 /// Process ids repeat in each generation, so the start times must match within this many nanoseconds too.
-const START_TOLERANCE: u64 = 15_000_000_000;
+const START_TOLERANCE: u64 = 15 * SECOND.unsigned_abs();
 
 /// The journal of each process that is followed.
 static FOLLOWED: Mutex<Vec<PathBuf>> = Mutex::new(Vec::new());
@@ -44,10 +45,11 @@ impl Place {
     fn take(journal: &Journal) -> Option<Self> {
         let mut followed = FOLLOWED.lock();
         let in_sandbox = followed.iter().filter(|path| **path == journal.0).count();
-        (followed.len() < MAX_FOLLOWED && in_sandbox < MAX_FOLLOWED_IN_SANDBOX).then(|| {
-            followed.push(journal.0.clone());
-            Self(journal.0.clone())
-        })
+        if followed.len() >= MAX_FOLLOWED || in_sandbox >= MAX_FOLLOWED_IN_SANDBOX {
+            return None;
+        }
+        followed.push(journal.0.clone());
+        Some(Self(journal.0.clone()))
     }
 }
 
@@ -112,8 +114,10 @@ pub(super) async fn catch_up(
     };
     let exits: Vec<_> = detached.iter().filter_map(exit).collect();
     let journal = journal.clone();
-    !exits.is_empty()
-        && blocking(move || exits.iter().try_for_each(|exit| journal.append(exit))).await.is_ok()
+    if exits.is_empty() {
+        return false;
+    }
+    blocking(move || exits.iter().try_for_each(|exit| journal.append(exit))).await.is_ok()
 }
 
 /// `None`: the sandbox does not run.

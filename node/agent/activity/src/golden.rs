@@ -14,7 +14,7 @@ fn the_entries_are_those_that_the_release_reported() {
     use ActivityKind::{Command, Connection, Download, Upload};
     use ActivityStatus::{Failed, Succeeded};
 
-    let (entries, _) = released("0.3.0").journal(SANDBOX_ID).read(Vec::new()).unwrap();
+    let entries = released("0.3.0").journal(SANDBOX_ID).read(Vec::new()).unwrap().entries;
     let summaries: Vec<_> = entries
         .iter()
         .map(|entry| (entry.kind(), entry.status(), entry.subject.as_str(), entry.exit_code))
@@ -55,7 +55,7 @@ fn the_secrets_and_the_time_of_a_deletion_are_read() {
 
     let journal = activity.journal(sandbox_id);
     assert_eq!(journal.deletion_time(), Some(1_799_077_632_083_064_794));
-    let (entries, _) = journal.read(Vec::new()).unwrap();
+    let entries = journal.read(Vec::new()).unwrap().entries;
     let commands: Vec<_> =
         entries.iter().map(|entry| (entry.subject.as_str(), entry.output.as_str())).collect();
     assert_eq!(commands, [("echo $KEY", "[redacted]\n")]);

@@ -19,6 +19,7 @@ use prost::Message as _;
 use sandkeeper_agent_base::files::{self, Durability, FileFault};
 use sandkeeper_agent_base::logs;
 use sandkeeper_proto::v1::{self, ActivityKind, ActivityStatus};
+use sandkeeper_system::unix_time::now_nanos;
 use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
 
@@ -45,11 +46,6 @@ pub async fn flush() {
     let (written, done) = oneshot::channel::<()>();
     drop(WRITES.try_send(Box::new(|| drop(written))));
     let _ = tokio::time::timeout(FLUSH_TIMEOUT, done).await;
-}
-
-/// In Unix nanoseconds.
-pub(super) fn now() -> i64 {
-    SystemTime::UNIX_EPOCH.elapsed().map_or(0, |time| time.as_nanos() as i64)
 }
 
 /// The path of one sandbox's journal.
@@ -91,8 +87,9 @@ impl Journal {
 
     /// Deletes all entries, also those that are written later for tasks that have begun. Blocks.
     pub(super) fn delete(&self) -> Result<(), FileFault> {
-        let mark =
-            || files::replace(&self.deletion_mark(), now().to_string().as_bytes(), Durability::UntilReboot);
+        let mark = || {
+            files::replace(&self.deletion_mark(), now_nanos().to_string().as_bytes(), Durability::UntilReboot)
+        };
         let remove = || files::remove(&self.0).and_then(|()| files::remove(&logs::older(&self.0)));
         // On a full disk, the removal makes space for the mark.
         mark().or_else(|_| remove().and_then(|()| mark()))?;
@@ -126,14 +123,14 @@ impl Journal {
         }
         self.append(&v1::ActivityEntry {
             status: ActivityStatus::Interrupted.into(),
-            start_time: now(),
+            start_time: now_nanos(),
             exit_code: (!is_saved).then_some(0),
             ..Default::default()
         })
     }
 
-    /// Returns its entries and `more` by their start, and whether it was rotated. Blocks.
-    pub(super) fn read(&self, more: Vec<v1::ActivityEntry>) -> io::Result<(Vec<v1::ActivityEntry>, bool)> {
+    /// Returns its entries and `more` by their start. They count as truncated if it was rotated. Blocks.
+    pub(super) fn read(&self, more: Vec<v1::ActivityEntry>) -> io::Result<v1::GetActivityResponse> {
         let read = |path: &PathBuf| files::read_if_there(path).map_err(|fault| fault.source);
         let newer = read(&self.0)?;
         let older = read(&logs::older(&self.0))?;
@@ -189,7 +186,7 @@ impl Journal {
             }
         }
         entries.sort_by_key(|entry| entry.start_time);
-        Ok((entries, older.is_some()))
+        Ok(v1::GetActivityResponse { entries, truncated: older.is_some(), ..Default::default() })
     }
 }
 
@@ -211,7 +208,7 @@ mod tests {
             ..Default::default()
         };
         journal.append(&entry(1)).and_then(|()| journal.end_generation(false)).unwrap();
-        let (entries, _) = journal.read(vec![entry(i64::MAX)]).unwrap();
+        let entries = journal.read(vec![entry(i64::MAX)]).unwrap().entries;
         assert!(
             entries
                 .iter()
@@ -229,7 +226,7 @@ mod tests {
         journal.append(&v1::ActivityEntry { kind, status, start_time: 1, ..Default::default() }).unwrap();
         for (is_saved, expected) in [(true, ActivityStatus::Detached), (false, ActivityStatus::Interrupted)] {
             journal.end_generation(is_saved).unwrap();
-            assert_eq!(journal.read(Vec::new()).unwrap().0[0].status(), expected);
+            assert_eq!(journal.read(Vec::new()).unwrap().entries[0].status(), expected);
         }
     }
 
@@ -238,13 +235,13 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let journal = Journal(dir.path().join("a.entries"));
         let kind = ActivityKind::Command.into();
-        let running = v1::ActivityEntry { kind, start_time: now(), ..Default::default() };
+        let running = v1::ActivityEntry { kind, start_time: now_nanos(), ..Default::default() };
         journal.append(&running).unwrap();
         journal.delete().unwrap();
         journal.append(&running).unwrap();
         assert_eq!(fs::read(&journal.0).unwrap(), b"");
-        journal.append(&v1::ActivityEntry { start_time: now() + 1, ..running }).unwrap();
-        assert_eq!(journal.read(Vec::new()).unwrap().0.len(), 1);
+        journal.append(&v1::ActivityEntry { start_time: now_nanos() + 1, ..running }).unwrap();
+        assert_eq!(journal.read(Vec::new()).unwrap().entries.len(), 1);
     }
 
     #[test]
@@ -260,7 +257,8 @@ mod tests {
                 .unwrap();
             File::options().append(true).create(true).open(&journal.0).unwrap().write_all(b"\nCgQ").unwrap();
         }
-        let (entries, was_rotated) = journal.read(Vec::new()).unwrap();
+        let v1::GetActivityResponse { entries, truncated: was_rotated, .. } =
+            journal.read(Vec::new()).unwrap();
         assert!(was_rotated && entries.iter().map(|entry| entry.start_time).eq(14..40));
     }
 }

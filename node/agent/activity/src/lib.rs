@@ -36,8 +36,8 @@ use sandkeeper_agent_base::files::{self, FileFault};
 use sandkeeper_agent_base::logs::{self, Reader, Tail, Wanted};
 use sandkeeper_agent_base::spec::SandboxSpec;
 use sandkeeper_async::blocking;
-use sandkeeper_proto::redaction::{Redactor, SEARCH_MARGIN, TextKind};
 use sandkeeper_proto::v1::{self, ActivityKind, ActivityStatus};
+use sandkeeper_redaction::{Redactor, SEARCH_MARGIN, TextKind};
 use tokio::time::sleep;
 
 pub use self::background::follow;
@@ -46,11 +46,11 @@ pub use self::journal::flush;
 pub use self::recording::Recorder;
 pub use self::recording::Recording;
 use self::secrets::Secrets;
-use sandkeeper_agent_runtimes::config::AgentConfig;
 use sandkeeper_agent_runtimes::runtime::{Resources, Runtime, Tasks};
+use sandkeeper_agent_settings::AgentConfig;
 
-/// The capability of an agent that records activity.
-pub const FEATURE: &str = "activity";
+/// The directory of all activity, in the agent's data directory.
+const DIRECTORY: &str = "activity";
 /// How much of a log is kept.
 const LOG_BYTES: u64 = 64 << 10;
 /// What all sandboxes that are gone may take. A file counts in units, which bounds the number of files.
@@ -59,7 +59,8 @@ const RETAINED_BYTES: u64 = 1 << 30;
 const MIN_RETAINED_BYTES: u64 = 16 << 20;
 const UNIT_BYTES: u64 = 16 << 10;
 /// The bounds of the time between two sweeps.
-const SWEEP_INTERVAL: (Duration, Duration) = (Duration::from_secs(1), Duration::from_mins(1));
+const MIN_SWEEP_INTERVAL: Duration = Duration::from_secs(1);
+const MAX_SWEEP_INTERVAL: Duration = Duration::from_mins(1);
 
 /// The activity of an agent's sandboxes.
 #[derive(Clone, Debug)]
@@ -71,21 +72,21 @@ pub struct Activity {
 
 impl Activity {
     /// `None`: the agent records nothing.
-    pub fn of(config: &AgentConfig, runtime: &dyn Resources) -> Option<Self> {
+    pub fn new(config: &AgentConfig, runtime: &dyn Resources) -> Option<Self> {
         let is_on = runtime.guards().is_some() && !config.activity_retention.is_zero();
         is_on.then(|| Self {
-            dir: config.data_dir.join(FEATURE),
+            dir: config.data_dir.join(DIRECTORY),
             retention: config.activity_retention,
             secrets: Secrets::default(),
         })
     }
 
-    /// Like [`Self::of`]. It creates the directory, or deletes it if the agent records nothing.
+    /// Like [`Self::new`]. It creates the directory, or deletes it if the agent records nothing.
     pub async fn open(config: &AgentConfig, runtime: &Arc<dyn Runtime>) -> Option<Self> {
         runtime.guards()?;
-        let activity = Self::of(config, &**runtime);
+        let activity = Self::new(config, &**runtime);
         let opened = activity.clone();
-        let dir = config.data_dir.join(FEATURE);
+        let dir = config.data_dir.join(DIRECTORY);
         let is_here = is_here(runtime);
         let prepared = blocking(move || match opened {
             Some(activity) => files::create_private_directory(&dir).map(|()| activity.load_secrets(&is_here)),
@@ -168,7 +169,7 @@ impl Activity {
             journal.touch();
             let Ok(log) = log else { return Ok(None) };
             // Without this, the last output would get an earlier time.
-            let _ = clock.map(|clock| clock.look(&log));
+            let _ = clock.map(|clock| clock.check(&log));
             Tail::open(&log)
         });
         let tail = opened.await;
@@ -227,7 +228,9 @@ impl Activity {
     ) -> io::Result<v1::GetActivityResponse> {
         let refusals = refusals(runtime, sandbox_id, &self.secrets.redactor(sandbox_id)).await;
         let mut all = self.read(runtime, sandbox_id, refusals).await?;
-        all.truncated |= all.entries.drain(..all.entries.len().saturating_sub(limit)).count() > 0;
+        let excess = all.entries.len().saturating_sub(limit);
+        all.entries.drain(..excess);
+        all.truncated |= excess > 0;
         Ok(all)
     }
 
@@ -240,10 +243,7 @@ impl Activity {
     ) -> io::Result<v1::GetActivityResponse> {
         let read = |more| {
             let journal = self.journal(sandbox_id);
-            blocking(move || {
-                let (entries, truncated) = journal.read(more)?;
-                io::Result::Ok(v1::GetActivityResponse { entries, truncated, ..Default::default() })
-            })
+            blocking(move || journal.read(more))
         };
         let all = read(more.clone()).await?;
         if background::catch_up(runtime, sandbox_id, &self.journal(sandbox_id), &all.entries).await {
@@ -270,7 +270,7 @@ impl Activity {
     pub async fn keep_sweeping(self, runtime: Arc<dyn Runtime>) {
         loop {
             self.shrink(&runtime, RETAINED_BYTES).await;
-            sleep(self.retention.clamp(SWEEP_INTERVAL.0, SWEEP_INTERVAL.1)).await;
+            sleep(self.retention.clamp(MIN_SWEEP_INTERVAL, MAX_SWEEP_INTERVAL)).await;
         }
     }
 
@@ -292,7 +292,7 @@ impl Activity {
 
     /// Of the sandboxes that are gone, it keeps the newest within the retention and within `bytes`. Blocks.
     fn sweep(&self, is_here: &dyn Fn(&str) -> bool, bytes: u64) -> io::Result<()> {
-        let mut gone = BTreeMap::<String, (Option<SystemTime>, u64, Vec<PathBuf>)>::new();
+        let mut gone = BTreeMap::<String, Retained>::new();
         for entry in fs::read_dir(&self.dir)?.flatten() {
             let name = entry.file_name().to_string_lossy().into_owned();
             let (id, extension) = name.split_once('.').unwrap_or((&name, ""));
@@ -304,16 +304,16 @@ impl Activity {
             } else if !is_here(id)
                 && let Ok(found) = entry.metadata()
             {
-                let (changed, size, paths) = gone.entry(id.to_owned()).or_default();
-                *changed = found.modified().ok().max(*changed);
-                *size = *size + found.len().next_multiple_of(UNIT_BYTES);
-                paths.push(entry.path());
+                let retained = gone.entry(id.to_owned()).or_default();
+                retained.changed = found.modified().ok().max(retained.changed);
+                retained.size += found.len().next_multiple_of(UNIT_BYTES);
+                retained.paths.push(entry.path());
             }
         }
         let mut gone = gone.into_values().collect::<Vec<_>>();
         let mut used = 0;
         gone.sort_unstable();
-        for (changed, size, paths) in gone.into_iter().rev() {
+        for Retained { changed, size, paths } in gone.into_iter().rev() {
             used += size;
             if used > bytes || changed.and_then(|time| time.elapsed().ok()) > Some(self.retention) {
                 paths.iter().try_for_each(|path| files::remove(path)).map_err(|fault| fault.source)?;
@@ -323,6 +323,14 @@ impl Activity {
     }
 }
 
+/// The files of a sandbox that is gone. Older ones sort first.
+#[derive(Default, PartialEq, Eq, PartialOrd, Ord)]
+struct Retained {
+    /// When the newest of them was changed.
+    changed: Option<SystemTime>,
+    size: u64,
+    paths: Vec<PathBuf>,
+}
 /// Tells whether a sandbox is on this agent. That blocks.
 fn is_here(runtime: &Arc<dyn Runtime>) -> impl Fn(&str) -> bool + use<> {
     let runtime = Arc::clone(runtime);

@@ -3,7 +3,7 @@
 use std::sync::LazyLock;
 
 use regex::bytes::Regex;
-use sandkeeper_proto::redaction::{Redactor, SEARCH_MARGIN, TextKind};
+use sandkeeper_redaction::{Redactor, SEARCH_MARGIN, TextKind};
 
 /// The most bytes of a subject, and of the output.
 pub(super) const TEXT_BYTES: usize = 4 << 10;

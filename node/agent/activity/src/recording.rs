@@ -3,15 +3,16 @@
 use std::collections::VecDeque;
 use std::time::Instant;
 
-use sandkeeper_proto::redaction::{Redactor, TextKind};
-use sandkeeper_proto::text::{shell_word, shorten};
 use sandkeeper_proto::v1::exec_output::Output;
 use sandkeeper_proto::v1::exec_task::Task;
 use sandkeeper_proto::v1::file_operation::Operation;
 use sandkeeper_proto::v1::{self, ActivityKind as Kind, ActivityStatus, ProcessLimit, SessionKind};
+use sandkeeper_redaction::text::shorten;
+use sandkeeper_redaction::{Redactor, TextKind, shell_word};
+use sandkeeper_system::unix_time::now_nanos;
 use serde::{Deserialize, Serialize};
 
-use super::journal::{Journal, now};
+use super::journal::Journal;
 use super::output::{OutputTail, Stream, TEXT_BYTES};
 
 /// The most bytes of an error.
@@ -126,7 +127,7 @@ impl Recording {
             id: format!("{:016x}", rand::random::<u64>()),
             kind: kind.into(),
             status: ActivityStatus::Running.into(),
-            start_time: now(),
+            start_time: now_nanos(),
             subject: shorten(subject, TEXT_BYTES).into_owned(),
             ..Default::default()
         };
@@ -197,7 +198,9 @@ impl Recording {
             Output::Exited(exited) => {
                 set_exit(&mut self.entry, exited);
                 let is_process = matches!(kind, Kind::Command | Kind::Terminal | Kind::Unspecified);
-                self.entry.exit_code.take_if(|_| !is_process);
+                if !is_process {
+                    self.entry.exit_code = None;
+                }
             }
             _ => {}
         }
@@ -278,7 +281,7 @@ impl Drop for Recording {
 /// The journal's line for the exit of a listed process, if it has exited.
 pub(super) fn exit_of(process: &v1::Process) -> Option<v1::ActivityEntry> {
     let mut entry =
-        v1::ActivityEntry { process_id: process.process_id, start_time: now(), ..Default::default() };
+        v1::ActivityEntry { process_id: process.process_id, start_time: now_nanos(), ..Default::default() };
     set_exit(&mut entry, &v1::ExecExited { exit_code: process.exit_code?, usage: process.usage });
     Some(entry)
 }

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use sandkeeper_agent_base::files::{self, Durability, FileFault};
 use sandkeeper_agent_base::spec::SandboxSpec;
-use sandkeeper_proto::redaction::Redactor;
+use sandkeeper_redaction::Redactor;
 
 /// The extension of the files.
 pub(super) const EXTENSION: &str = "secrets";
