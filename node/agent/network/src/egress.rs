@@ -17,10 +17,9 @@ use sandkeeper_async::blocking;
 use sandkeeper_egress::Policy;
 use sandkeeper_proto::v1;
 
-use super::RECORD_FILE;
 use super::port_filter::Filter;
 use super::proxy::{Proxies, Refusals};
-use super::{NetworkFault, Networks, Record};
+use super::{NetworkFault, Networks, RECORD_FILE, Record};
 
 /// A sandbox's rules without their secrets, in its network's directory.
 const PLAN_FILE: &str = "egress.pb";

@@ -24,6 +24,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use super::NetworkFault;
+use crate::error::SetupError;
 
 /// The longest that a forwarder may take to open its ports.
 const START_TIMEOUT: Duration = Duration::from_secs(30);
@@ -80,12 +81,10 @@ impl Forwarder {
         Ok(same.then_some(handle))
     }
 
-    /// Starts a forwarder and waits until its ports are open. `Err`: the reason, for users. It has then exited.
-    pub(super) async fn start(&self) -> Result<(), String> {
+    /// Starts a forwarder and waits until its ports are open. After an error, it has exited.
+    pub(super) async fn start(&self) -> Result<(), SetupError> {
         let forwarder = self.clone();
-        let mut child = blocking(move || forwarder.spawn())
-            .await
-            .map_err(|fault| format!("{fault}: {}", fault.source))?;
+        let mut child = blocking(move || forwarder.spawn()).await.map_err(SetupError::with_source)?;
         let mut line = String::new();
         let read = match child.stdout.take() {
             Some(stdout) => timeout(START_TIMEOUT, BufReader::new(stdout).read_line(&mut line)).await,
@@ -100,7 +99,7 @@ impl Forwarder {
         };
         // It may have ended already.
         let _ = child.kill().await;
-        Err(reason)
+        Err(SetupError::new(reason))
     }
 
     fn spawn(&self) -> Result<tokio::process::Child, FileFault> {
@@ -212,7 +211,7 @@ async fn supervise(sandbox_id: String, forwarder: Forwarder, stop: CancellationT
             }
             Ok(None) => match forwarder.start().await {
                 Ok(()) => continue,
-                Err(reason) => reason,
+                Err(error) => error.to_string(),
             },
             Err(error) => error.to_string(),
         };

@@ -66,7 +66,7 @@ use tokio_util::task::TaskTracker;
 
 pub use self::access::{Connection, GuestNetwork, TAP};
 use self::dns::relay::DnsRelay;
-pub use self::error::NetworkFault;
+pub use self::error::{NetworkFault, SetupError};
 use self::forwarder::{Forwarder, Supervisor};
 use self::host_forwarding::HostForwarding;
 use self::hub::Hub;
@@ -271,12 +271,12 @@ impl Networks {
     /// Creates a sandbox's network, replacing leftovers of an earlier generation. A failure leaves nothing. Its ports
     /// are closed until [`Self::connect`]. `until`: the FIFO that its guard will hold open. The forwarder exits when
     /// that closes.
-    pub async fn attach(&self, spec: &SandboxSpec, until: &Path) -> Result<Attached, String> {
+    pub async fn attach(&self, spec: &SandboxSpec, until: &Path) -> Result<Attached, SetupError> {
         if spec.network == NetworkMode::Host {
             if spec.first_egress_plan().is_some() {
-                return Err(
-                    "egress rules cannot be enforced on the host's network; use --network bridge".to_owned()
-                );
+                return Err(SetupError::new(
+                    "egress rules cannot be enforced on the host's network; use --network bridge",
+                ));
             }
             return Ok(Attached::default());
         }
@@ -285,18 +285,17 @@ impl Networks {
         let mut state = shared.lock().await;
         let result = match self.clear(id, &mut state).await {
             Ok(()) => self.create(spec, until, &mut state).await,
-            Err(fault) => Err(with_causes(&fault)),
+            Err(fault) => Err(SetupError::with_causes(&fault)),
         };
         let cleared = if result.is_err() { self.clear(id, &mut state).await } else { Ok(()) };
         drop(state);
         self.prune_state(id, &shared);
-        cleared.map_err(|fault| with_causes(&fault))?;
+        cleared.map_err(|fault| SetupError::with_causes(&fault))?;
         result
     }
 
-    /// Connects the network from [`Self::attach`], and opens its ports. `Err`: the reason, for users. [`Self::detach`]
-    /// then cleans up.
-    pub async fn connect(&self, spec: &SandboxSpec) -> Result<(), String> {
+    /// Connects the network from [`Self::attach`], and opens its ports. After an error, [`Self::detach`] cleans up.
+    pub async fn connect(&self, spec: &SandboxSpec) -> Result<(), SetupError> {
         if spec.network != NetworkMode::Bridge {
             return Ok(());
         }
@@ -304,9 +303,11 @@ impl Networks {
         let shared = self.state(id);
         let mut state = shared.lock().await;
         if !state.was_linked {
-            self.plug_in(spec).await.map_err(|fault| format!("{fault}: {}", fault.source))?;
+            self.plug_in(spec).await.map_err(SetupError::with_source)?;
         }
-        self.apply_early_egress(id, spec.generation).await.map_err(|fault| with_causes(&fault))?;
+        self.apply_early_egress(id, spec.generation)
+            .await
+            .map_err(|fault| SetupError::with_causes(&fault))?;
         state.is_connected = true;
         if !spec.ports.is_empty() {
             let forwarder = Forwarder::new(&self.dir.join(id), &self.program);
@@ -374,13 +375,13 @@ impl Networks {
         }
     }
 
-    /// The error is a message for users.
+    /// Allocates the sandbox's address, records it, and creates or names its namespace.
     async fn create(
         &self,
         spec: &SandboxSpec,
         until: &Path,
         state: &mut NetworkState,
-    ) -> Result<Attached, String> {
+    ) -> Result<Attached, SetupError> {
         let id = &spec.sandbox_id;
         let connected = spec.network == NetworkMode::Bridge;
         let published = connected && !spec.ports.is_empty();
@@ -415,7 +416,7 @@ impl Networks {
             }
             write_record(&dir.join(RECORD_FILE), &record, Durability::UntilReboot)
         };
-        blocking(write).await.map_err(|fault| format!("{fault}: {}", fault.source))?;
+        blocking(write).await.map_err(SetupError::with_source)?;
         state.attached = true;
         state.generation = Some(spec.generation);
         self.proxied.clear_log(id);
@@ -426,7 +427,9 @@ impl Networks {
                 let named = netns::on_a_thread(move || {
                     netns::enter_open(&spare.namespace).and_then(|()| netns::name_own(&path))
                 });
-                named.await.map_err(|error| format!("cannot create the sandbox's network: {error}"))?;
+                named.await.map_err(|error| {
+                    SetupError::new(format!("cannot create the sandbox's network: {error}"))
+                })?;
             }
             (None, Some(_)) if spec.nesting() && !self.has_guests => {
                 let program = self.program.clone();
@@ -434,9 +437,9 @@ impl Networks {
                 self.set_up(spec, move |path| namespaces::create(&program, path, ids)).await?;
             }
             (None, Some(path)) if let Some(address) = address.filter(|_| links_now) => {
-                self.ensure_hub().await.map_err(|fault| with_causes(&fault))?;
+                self.ensure_hub().await.map_err(|fault| SetupError::with_causes(&fault))?;
                 let created = self.create_linked(address, id, move || netns::name_own(&path)).await;
-                created.map_err(|fault| with_causes(&fault))?;
+                created.map_err(|fault| SetupError::with_causes(&fault))?;
                 state.was_linked = true;
             }
             (None, Some(_)) => self.set_up(spec, netns::create).await?,
@@ -449,7 +452,7 @@ impl Networks {
     /// Takes over the network namespace that the OCI runtime has created for the process `pid`, between [`Self::attach`]
     /// and [`Self::connect`]. Only a sandbox with a user namespace needs this. That namespace must own its network, or
     /// runc could neither mount its sysfs nor run further processes in it.
-    pub async fn adopt(&self, spec: &SandboxSpec, pid: u32) -> Result<(), String> {
+    pub async fn adopt(&self, spec: &SandboxSpec, pid: u32) -> Result<(), SetupError> {
         if spec.network == NetworkMode::Host {
             return Ok(());
         }
@@ -461,14 +464,14 @@ impl Networks {
         &self,
         spec: &SandboxSpec,
         enter: impl FnOnce(&Path) -> io::Result<()> + Send + 'static,
-    ) -> Result<(), String> {
+    ) -> Result<(), SetupError> {
         let named = netns::path(&self.names.of_sandbox(&spec.sandbox_id));
         let ids = self.ids.of(spec);
         let made = self.change_networks("cannot create the sandbox's network", move || {
             enter(&named)?;
             hub::configure_sandbox(ids)
         });
-        made.await.map_err(|fault| format!("{fault}: {}", fault.source))
+        made.await.map_err(SetupError::with_source)
     }
 
     /// Links a sandbox's network to the bridge.

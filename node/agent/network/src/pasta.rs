@@ -10,8 +10,7 @@ use std::process::{Command, Stdio};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use procfs::process::all_processes;
-use sandkeeper_agent_base::files;
-use sandkeeper_agent_base::netns;
+use sandkeeper_agent_base::{files, netns};
 use sandkeeper_system::programs;
 
 use super::links::{self, UPLINK};

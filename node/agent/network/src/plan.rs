@@ -5,6 +5,8 @@ use std::net::Ipv4Addr;
 
 use ipnet::Ipv4Net;
 
+use crate::error::SetupError;
+
 /// The most sandboxes on one bridge. Linux has 1,024 ports per bridge, and reserves the first.
 const BRIDGE_PORTS: usize = 1_023;
 
@@ -121,24 +123,24 @@ impl Addresses {
     }
 
     /// Allocates the next free address, round robin. A released one is not reused at once, because peers may still send
-    /// to it. `Err`: a message for users that none is free.
-    pub(super) fn allocate(&mut self, sandbox_id: &str) -> Result<Ipv4Addr, String> {
+    /// to it.
+    pub(super) fn allocate(&mut self, sandbox_id: &str) -> Result<Ipv4Addr, SetupError> {
         let first = gateway(self.subnet).to_bits() + 1;
         let end = host_address(self.subnet).to_bits();
         let capacity = BRIDGE_PORTS.min((end - first) as usize);
         if self.taken.len() >= capacity {
-            return Err(format!(
+            return Err(SetupError::new(format!(
                 "all {capacity} sandbox addresses of this agent are in use (subnet {}); terminate some \
                  sandboxes, or set a larger --network-subnet (limit {BRIDGE_PORTS} addresses)",
                 self.subnet
-            ));
+            )));
         }
         let next = self.last.to_bits() + 1;
         let address = (next..end)
             .chain(first..next.min(end))
             .map(Ipv4Addr::from_bits)
             .find(|address| !self.taken.contains(address))
-            .ok_or_else(|| format!("subnet {} has no free address", self.subnet))?;
+            .ok_or_else(|| SetupError::new(format!("subnet {} has no free address", self.subnet)))?;
         self.insert(sandbox_id, address);
         self.last = address;
         Ok(address)
@@ -165,7 +167,7 @@ mod tests {
         let given: Vec<_> =
             (3..7).map(|id| addresses.allocate(&id.to_string()).unwrap().octets()[3]).collect();
         assert_eq!(given, [2, 3, 4, 5]);
-        let refusal = addresses.allocate("one more").unwrap_err();
+        let refusal = addresses.allocate("one more").unwrap_err().to_string();
         assert!(
             refusal.contains("all 4 sandbox addresses") && refusal.contains("--network-subnet"),
             "{refusal}"
@@ -187,7 +189,9 @@ mod tests {
         for id in 0..BRIDGE_PORTS {
             addresses.allocate(&id.to_string()).unwrap();
         }
-        assert!(addresses.allocate("one more").unwrap_err().contains("all 1023 sandbox addresses"));
+        assert!(
+            addresses.allocate("one more").unwrap_err().to_string().contains("all 1023 sandbox addresses")
+        );
     }
 
     #[test]

@@ -9,9 +9,8 @@ use sandkeeper_agent_base::userns::is_rootless;
 use sandkeeper_agent_shim::read_record;
 use sandkeeper_async::blocking;
 
-use super::RECORD_FILE;
 use super::forwarder::{Forwarder, Supervisor};
-use super::{NetworkFault, NetworkState, Networks, Record, sandbox_ids};
+use super::{NetworkFault, NetworkState, Networks, RECORD_FILE, Record, sandbox_ids};
 
 impl Networks {
     /// The sandboxes that have a network on this host, including unknown ones.

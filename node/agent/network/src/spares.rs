@@ -11,6 +11,7 @@ use sandkeeper_agent_base::netns;
 use sandkeeper_agent_base::userns::IdMap;
 
 use super::{NetworkFault, Networks, hub};
+use crate::error::SetupError;
 
 /// The most spares of an agent.
 const SPARES: usize = 4;
@@ -64,8 +65,8 @@ impl Networks {
         created.await
     }
 
-    /// Gives a sandbox an address, and the spare that has it if `takes_spare`. `Err`: the reason, for users.
-    pub(super) fn allocate(&self, id: &str, takes_spare: bool) -> Result<Option<Spare>, String> {
+    /// Gives a sandbox an address, and the spare that has it if `takes_spare`.
+    pub(super) fn allocate(&self, id: &str, takes_spare: bool) -> Result<Option<Spare>, SetupError> {
         let mut addresses = self.addresses();
         // The last addresses must be available to every kind of sandbox.
         let spare = if takes_spare || !addresses.has_plenty() { self.spares.lock().pop() } else { None };

@@ -12,6 +12,7 @@ use ipnet::Ipv4Net;
 use sandkeeper_agent_base::netns;
 use sandkeeper_agent_base::spec::{NetworkMode, SandboxSpec};
 
+use crate::error::SetupError;
 use crate::links::{self, INSIDE};
 use crate::nat::nft;
 use crate::{Networks, plan};
@@ -39,23 +40,26 @@ impl Networks {
     }
 
     /// Checks that this host can filter the traffic of virtual machines.
-    pub fn check_virtual_machines(&self) -> Result<(), String> {
+    pub fn check_virtual_machines(&self) -> Result<(), SetupError> {
         if self.can_filter {
             return Ok(());
         }
-        Err("virtual machines need nftables to filter their traffic; install it (Debian: apt-get install \
-             nftables), and check that the kernel has CONFIG_NF_TABLES_NETDEV"
-            .to_owned())
+        Err(SetupError::new(
+            "virtual machines need nftables to filter their traffic; install it (Debian: apt-get install \
+             nftables), and check that the kernel has CONFIG_NF_TABLES_NETDEV",
+        ))
     }
 
     /// Adds the device [`TAP`] of the user `owner` to a connected sandbox's namespace, with which it is removed.
     /// `None`: the sandbox has no network.
-    pub async fn add_tap(&self, spec: &SandboxSpec, owner: u32) -> Result<Option<GuestNetwork>, String> {
+    pub async fn add_tap(&self, spec: &SandboxSpec, owner: u32) -> Result<Option<GuestNetwork>, SetupError> {
         if spec.network != NetworkMode::Bridge {
             return Ok(None);
         }
         let address = self.addresses().get(&spec.sandbox_id).filter(|_| self.planned(spec).is_filtered);
-        let address = address.ok_or("cannot connect the virtual machine: it has no filtered network")?;
+        let address = address.ok_or_else(|| {
+            SetupError::new("cannot connect the virtual machine: it has no filtered network")
+        })?;
         let own = netns::path(&self.names.of_sandbox(&spec.sandbox_id));
         let added = self.change_networks("cannot create the virtual machine's tap device", move || {
             netns::enter(&own)?;
@@ -63,7 +67,7 @@ impl Networks {
             nft(&redirect())?;
             links::turn_on(TAP)
         });
-        added.await.map_err(|fault| format!("{fault}: {}", fault.source))?;
+        added.await.map_err(SetupError::with_source)?;
         let egress = self.hub.nat.as_ref();
         Ok(Some(GuestNetwork {
             mac: plan::hardware_address(address),

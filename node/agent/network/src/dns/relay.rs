@@ -74,7 +74,7 @@ impl DnsRelay {
         command.arg0("sandkeeper").arg(STAGE).arg(hub).env_clear();
         let mut child =
             command.stdin(OwnedFd::from(udp)).stdout(OwnedFd::from(tcp)).stderr(errors).spawn()?;
-        let process = ShimProcess::of(child.id().cast_signed()).ok_or(ErrorKind::NotFound)?;
+        let process = ShimProcess::find(child.id().cast_signed()).ok_or(ErrorKind::NotFound)?;
         std::thread::Builder::new().spawn(move || child.wait())?;
         write_record(&self.record, &process, Durability::UntilReboot).map_err(|fault| {
             process.signal(Signal::SIGKILL);

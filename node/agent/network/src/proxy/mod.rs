@@ -28,7 +28,8 @@ use tokio::time::{sleep, timeout};
 use self::protocol::{Reach, Reply, Request, Response, Sandbox, Sandboxes, Settings};
 pub use self::refusals::{RefusalBatch, Refusals};
 use super::hub::Hub;
-use sandkeeper_agent_shared_shim::{EGRESS, SharedShim, is_gone, message};
+use sandkeeper_agent_shared_shim::message::Received;
+use sandkeeper_agent_shared_shim::{Discovered, EGRESS, SharedShim, is_gone, message};
 
 /// How long a proxy may take to respond, or to die.
 const TIMEOUT: Duration = Duration::from_secs(10);
@@ -57,7 +58,7 @@ impl fmt::Debug for Proxies {
 
 impl Proxies {
     pub(super) async fn open(program: &Path, data_dir: &Path, hub: Hub) -> Result<Self, FileFault> {
-        let (shim, running) = SharedShim::open(EGRESS, program, data_dir).await?;
+        let Discovered { shim, running } = SharedShim::discover(EGRESS, program, data_dir).await?;
         let mut proxies = Self {
             shim,
             hub,
@@ -157,7 +158,8 @@ impl Proxies {
             allowed_private: nat.allow,
             upstream: nat.proxy.as_ref().map(UpstreamProxy::to_url),
         };
-        let (process, _) = self.shim.start().await?;
+        // A proxy outlives the agent, so it needs no lifeline.
+        let process = self.shim.spawn().await?.process;
         let Reply { mut sandboxes, listeners } =
             self.broadcast(&Request::Retire(reach.clone()), &Sandboxes::default()).await;
         self.running.push(process);
@@ -202,8 +204,8 @@ impl Proxies {
         let exchange = async {
             let mut socket = self.shim.connect_to(process).await?;
             message::send(&mut socket, request, sandboxes, files).await?;
-            let (response, mut sandboxes, files): (Response, Sandboxes, _) =
-                message::receive(&mut socket).await?;
+            let Received { header: response, body: mut sandboxes, files } =
+                message::read::<Response, Sandboxes>(&mut socket).await?;
             for ((protocol, outcome), count) in response.map_err(io::Error::other)? {
                 metrics::count_egress(
                     protocol.try_into().unwrap_or_default(),

@@ -59,12 +59,6 @@ impl Refusals {
         let refusals = waiting.drain(..waiting.len().min(MAX_IN_HEARTBEAT)).collect();
         RefusalBatch { refusals, dropped: std::mem::take(dropped) }
     }
-
-    /// The fields of [`Self::take_batch`].
-    pub fn take(&self) -> (Vec<v1::EgressRefusal>, u64) {
-        let RefusalBatch { refusals, dropped } = self.take_batch();
-        (refusals, dropped)
-    }
 }
 
 #[cfg(test)]
@@ -75,7 +69,8 @@ mod tests {
     fn an_overflow_is_counted_once() {
         let refusals = Refusals::default();
         refusals.add("a", vec![v1::EgressLogEntry::default(); MAX_WAITING + 3]);
-        let taken = [refusals.take(), refusals.take()].map(|(sent, dropped)| (sent.len(), dropped));
+        let taken =
+            [refusals.take_batch(), refusals.take_batch()].map(|batch| (batch.refusals.len(), batch.dropped));
         assert_eq!(taken, [(MAX_IN_HEARTBEAT, 3), (MAX_IN_HEARTBEAT, 0)]);
     }
 }

@@ -18,6 +18,7 @@ use tokio::time::{Instant, timeout};
 
 use super::protocol::{Answer, Reach, Reply, Request, Response, Sandbox, Sandboxes, Settings};
 use crate::plan;
+use sandkeeper_agent_shared_shim::message::Received;
 use sandkeeper_agent_shared_shim::{accept, listener, message, report};
 
 /// The most connections through the proxy. They may also take at most half of its file descriptors.
@@ -79,7 +80,7 @@ pub(crate) async fn serve() -> io::Result<()> {
 
 impl Shim {
     async fn respond(&mut self, mut socket: UnixStream) -> io::Result<()> {
-        let (request, given, files) = message::receive(&mut socket).await?;
+        let Received { header: request, body: given, files } = message::read(&mut socket).await?;
         let (response, reply): (Response, _) = match self.execute(request, given, files).await {
             Ok(reply) => (Ok(std::mem::take(&mut *COUNTS.lock()).into_iter().collect()), reply),
             Err(error) => (Err(error.to_string()), Reply::default()),

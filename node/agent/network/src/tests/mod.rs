@@ -46,7 +46,7 @@ impl Agent {
         alive
     }
 
-    async fn attach(&self, spec: &SandboxSpec) -> Result<Attached, String> {
+    async fn attach(&self, spec: &SandboxSpec) -> Result<Attached, SetupError> {
         let attached = self.networks.attach(spec, &self.alive(&spec.sandbox_id)).await?;
         let connected = self.networks.connect(spec).await;
         if connected.is_err() {
@@ -261,7 +261,7 @@ fn a_port_conflict_is_reported_and_leaks_nothing() {
         let dir = tempfile::tempdir().unwrap();
         let agent = Agent::start(dir.path()).await;
         let _other = TcpListener::bind((Ipv4Addr::LOCALHOST, 20_001)).unwrap();
-        let text = agent.attach(&wanted("red", &[20_000, 20_001])).await.unwrap_err();
+        let text = agent.attach(&wanted("red", &[20_000, 20_001])).await.unwrap_err().to_string();
         assert!(text.starts_with("host port 20001 is in use by another program"), "{text}");
         agent.nothing_is_left().await;
         assert_eq!(ask(20_000, "").await.unwrap_err().kind(), io::ErrorKind::ConnectionRefused);
