@@ -24,13 +24,11 @@ use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
 use crate::log::Stopped;
-use crate::policy::Refusal;
-use crate::policy::{Destination, Policy};
+use crate::policy::{Destination, Policy, Refusal};
 use crate::sandbox::{Connection, Route, Sandbox};
 use crate::stream::Stream;
 use crate::upstream::UpstreamProxy;
-use sandkeeper_egress_rules::Name;
-use sandkeeper_egress_rules::WEB_PORTS;
+use sandkeeper_egress_rules::{Name, WEB_PORTS};
 
 /// Private ranges, where services may trust any caller, as Sandkeeper does, and where clouds serve instance metadata:
 /// RFC 1918, RFC 6598, RFC 3927, and Azure's agent configuration address.

@@ -9,8 +9,7 @@ use ipnet::{IpNet, Ipv4Net};
 use rustls::ServerConfig;
 use sandkeeper_proto::v1;
 
-use sandkeeper_egress_rules::Name;
-use sandkeeper_egress_rules::{Rule, WEB_PORTS};
+use sandkeeper_egress_rules::{Name, Rule, WEB_PORTS};
 
 /// Top-level domains that have no servers on the internet.
 const PRIVATE_DOMAINS: [&str; 8] =

@@ -16,8 +16,7 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 
 use crate::handshake::HandshakeId;
 use crate::log::{Log, Stopped};
-use crate::policy::Refusal;
-use crate::policy::{Destination, Policy};
+use crate::policy::{Destination, Policy, Refusal};
 use crate::stream::Stream;
 use sandkeeper_egress_rules::Name;
 

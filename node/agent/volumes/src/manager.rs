@@ -14,10 +14,8 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 
 use crate::config::Config;
 use crate::error::MountError;
-use crate::host::Overflow;
-use crate::host::{self, Host, Kernel};
-use crate::plan::MountWait;
-use crate::plan::{Access, Inventory, Scope, State};
+use crate::host::{self, Host, Kernel, Overflow};
+use crate::plan::{Access, Inventory, MountWait, Scope, State};
 use crate::reconcile::Shared;
 use crate::simulated;
 use crate::startup::{self, DeferredPlan, Pending, Startup};

@@ -11,12 +11,10 @@ use tokio_util::sync::CancellationToken;
 
 use crate::guest_sync::GuestSync;
 use crate::host::Host;
-use crate::plan::{Inventory, Running, Scope, State};
-use crate::plan::{PlannedStore, overwrite};
+use crate::plan::{Inventory, PlannedStore, Running, Scope, State, overwrite};
 use crate::step::{Fault, Step};
-use crate::store_check;
 use crate::transfer::Stores;
-use crate::{disk, simulated};
+use crate::{disk, simulated, store_check};
 
 /// How often the planner runs while the agent has volumes and nothing else happens.
 const TICK: Duration = Duration::from_millis(500);

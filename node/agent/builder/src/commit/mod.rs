@@ -22,8 +22,9 @@ pub use self::history::History;
 use crate::digest::Digesting;
 use crate::error::because;
 use crate::exact::Content;
-use crate::files::ChangeTime;
-use crate::files::{Changes, Kind, Layer, PackHost, PackOptions, Packer, disk_usage, write_archive};
+use crate::files::{
+    ChangeTime, Changes, Kind, Layer, PackHost, PackOptions, Packer, disk_usage, write_archive,
+};
 use crate::host::{BaseImage, Container, Descriptor};
 use crate::image::{self, CONFIG_TYPE, Lineage, MANIFEST_TYPE, MAX_LAYERS, Metadata};
 

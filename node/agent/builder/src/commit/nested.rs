@@ -1,14 +1,14 @@
 //! Adds an archive of each container engine's data to a commit. That data has whiteouts of its own, which a layer could not hold.
 
-use std::fs;
-use std::io;
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::Path;
+use std::{fs, io};
 
 use crate::error::because;
 use crate::exact::NESTED;
-use crate::files::TreeSummary;
-use crate::files::{Change, Changes, Kind, Node, PackOptions, Packer, Stamp, walk_live, write_archive};
+use crate::files::{
+    Change, Changes, Kind, Node, PackOptions, Packer, Stamp, TreeSummary, walk_live, write_archive,
+};
 use crate::host::Container;
 
 /// Adds the entries of the archives to the changes of a container.

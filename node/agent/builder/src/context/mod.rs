@@ -12,8 +12,7 @@ use sandkeeper_system::unix_time;
 pub use self::archive::{digest_of_archive, read_from_archive};
 use crate::digest::Digesting;
 use crate::error::because;
-use crate::files::Owner;
-use crate::files::{Filter, PackOptions, Packer, compress};
+use crate::files::{Filter, Owner, PackOptions, Packer, compress};
 use crate::host::Descriptor;
 use crate::image::LAYER_TYPE;
 

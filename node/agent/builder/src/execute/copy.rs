@@ -12,8 +12,7 @@ use super::inputs::Inputs;
 use super::workspace::Workspace;
 use crate::cache::Scratch;
 use crate::error::{Result, bail, because};
-use crate::files::Owner;
-use crate::files::{Chmod, Filter, Match, Node, PackOptions, Pattern, Tree, is_archive, set_owners};
+use crate::files::{Chmod, Filter, Match, Node, Owner, PackOptions, Pattern, Tree, is_archive, set_owners};
 use crate::host::RootFs;
 use crate::plan::{Access, CopyFiles, Git, Source};
 

@@ -10,8 +10,7 @@ use serde::Serialize;
 
 use crate::cache::{Cache, Scratch};
 use crate::digest::{Digesting, digest_of};
-use crate::files::Owner;
-use crate::files::{MAX_BYTES, PackOptions, Packer, Tree, decompress, max_unpacked};
+use crate::files::{MAX_BYTES, Owner, PackOptions, Packer, Tree, decompress, max_unpacked};
 use crate::host::{Descriptor, Host, RootFs};
 use crate::log::Log;
 use crate::plan::Access;

@@ -4,8 +4,7 @@ use std::path::Path;
 
 use serde::Serialize;
 
-use crate::files::Chmod;
-use crate::files::Owner;
+use crate::files::{Chmod, Owner};
 use crate::host::Repository;
 
 /// A tree of files.

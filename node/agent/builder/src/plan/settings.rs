@@ -3,8 +3,7 @@
 use serde_json::{Value, json};
 
 use super::scope::{Globals, Scope};
-use crate::dockerfile::Clause;
-use crate::dockerfile::{Budget, Statement, json_form, split_keyword};
+use crate::dockerfile::{Budget, Clause, Statement, json_form, split_keyword};
 use crate::error::{Result, bail};
 use crate::image::Config;
 

@@ -11,8 +11,7 @@ use oci_spec::image::{Descriptor, ImageIndex, ImageIndexBuilder, MediaType, SCHE
 
 use super::import::{ArchivedImage, Listing, assign_names, names_of, parse_listing};
 use crate::archive::{self, Member, MemberError, Position, READ_BYTES, archive_error};
-use crate::error::FormatError;
-use crate::error::ImageError;
+use crate::error::{FormatError, ImageError};
 use crate::manifest::{Digesting, Document, MAX_DOCUMENT_BYTES, digest};
 use crate::name::ImageName;
 use crate::progress::Progress;

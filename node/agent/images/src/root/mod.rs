@@ -23,8 +23,7 @@ use uuid::Uuid;
 use self::cache::{Cache, Key};
 pub(crate) use self::error::RootImageError;
 use self::mount::Snapshot;
-use super::store::Leased;
-use super::store::Store;
+use super::store::{Leased, Store};
 use super::{ContainerdFault, Image, Images, lease_time, prepare_snapshot};
 
 /// The root images of one agent. Clones share them.

@@ -21,8 +21,7 @@ use super::{freeze, loops, lost_files, raw};
 use crate::disk_space::{Shortfall, Space};
 use crate::error::MountError;
 use crate::record::Record;
-use crate::step::ImageRename;
-use crate::step::{Capture, Mounted, Outcome, Snapshot, Source, Step};
+use crate::step::{Capture, ImageRename, Mounted, Outcome, Snapshot, Source, Step};
 
 /// How long the kernel gets to release the loop device after an unmount.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);

@@ -1,9 +1,8 @@
 //! Gives a sandbox the files that a repair has displaced.
 
-use std::fs;
-use std::io;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt, chown};
 use std::path::Path;
+use std::{fs, io};
 
 use uuid::Uuid;
 

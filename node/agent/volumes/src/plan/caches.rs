@@ -9,8 +9,7 @@ use sandkeeper_store::CheckpointRef;
 use super::state::{LocalCopy, Plan, State};
 use crate::image_id::{image_id, image_of, is_image_of};
 use crate::record::reference;
-use crate::step::ImageRename;
-use crate::step::{Download, Key, Source, Step, Verify};
+use crate::step::{Download, ImageRename, Key, Source, Step, Verify};
 
 /// Cached copies are evicted while the agent has more copies than this.
 pub(super) const MAX_COPIES: usize = 768;

@@ -2,8 +2,7 @@
 
 use sandkeeper_proto::v1::{CopyAction, VolumeAssignment};
 
-use super::state::Grant;
-use super::state::{Access, LocalCopy, Plan, Scope, State, User, Waiter};
+use super::state::{Access, Grant, LocalCopy, Plan, Scope, State, User, Waiter};
 use crate::error::MountError;
 use crate::image_id::image_of;
 use crate::record::{Record, is_marked, reference};

@@ -4,8 +4,7 @@ use std::time::{Duration, Instant};
 
 use sandkeeper_proto::v1::{Checkpoint, DamageReport, RepairOffer, RepairOrder};
 
-use super::state::{PendingDamage, PendingRepair};
-use super::state::{Plan, State};
+use super::state::{PendingDamage, PendingRepair, Plan, State};
 use crate::image_id::image_of;
 use crate::step::{Repair, Step};
 

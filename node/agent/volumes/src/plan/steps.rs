@@ -5,8 +5,7 @@ use std::time::{Duration, Instant};
 
 use sandkeeper_proto::v1::CopyAction;
 
-use super::state::Clean;
-use super::state::{LocalCopy, Plan, Running, State};
+use super::state::{Clean, LocalCopy, Plan, Running, State};
 use crate::step::{Capture, Key, Lane, Step};
 
 const MEASURE_INTERVAL: Duration = Duration::from_secs(2);

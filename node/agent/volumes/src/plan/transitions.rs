@@ -8,15 +8,14 @@ use sandkeeper_store::Progress;
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
-use super::state::{Clean, Grant};
-use super::state::{Failure, Finished, LocalCopy, Plan, Running, Scope, State};
+use super::state::{Clean, Failure, Finished, Grant, LocalCopy, Plan, Running, Scope, State};
 use crate::disk_space::Shortfall;
 use crate::error::MountError;
 use crate::image_id::{image_id, image_of, is_image_of};
 use crate::record::{Record, reference};
-use crate::step::Capture;
-use crate::step::Mounted;
-use crate::step::{FREEZE_TIMEOUT, Fault, Lane, Outcome, Purpose, Snapshot, Source, Step, Upload};
+use crate::step::{
+    Capture, FREEZE_TIMEOUT, Fault, Lane, Mounted, Outcome, Purpose, Snapshot, Source, Step, Upload,
+};
 
 const FIRST_RETRY: Duration = Duration::from_millis(100);
 const MAX_RETRY: Duration = Duration::from_secs(5);

@@ -25,8 +25,7 @@ use serde::{Deserialize, Serialize};
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
-use super::apply::ApplyError;
-use super::apply::{Limits, apply};
+use super::apply::{ApplyError, Limits, apply};
 use super::collect::lock_unused;
 use super::read_ahead::ReadAhead;
 use super::{EMPTY, LAYERS, Store, TMP, file_name, lock_shared};
