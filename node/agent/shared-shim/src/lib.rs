@@ -34,7 +34,6 @@ use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep};
 
 pub use self::server::{accept, listener, main, report, serve};
-pub use self::{format_name as name_of, parse_name as named};
 
 /// The first argument of each kind of shim.
 pub const TASKS: &str = "shim-tasks";
@@ -113,25 +112,6 @@ pub fn own_directory(data_dir: &Path, stage: &str) -> io::Result<PathBuf> {
 }
 
 impl SharedShim {
-    /// The earlier form of [`Self::discover`].
-    pub async fn open(
-        stage: &'static str,
-        program: &Path,
-        data_dir: &Path,
-    ) -> Result<(Self, Vec<ShimProcess>), files::FileFault> {
-        Self::discover(stage, program, data_dir).await.map(|found| (found.shim, found.running))
-    }
-
-    /// The earlier form of [`Self::connect_or_spawn`].
-    pub async fn connect(&self) -> io::Result<(ShimProcess, UnixStream)> {
-        self.connect_or_spawn().await.map(|connection| (connection.process, connection.socket))
-    }
-
-    /// The earlier form of [`Self::spawn`].
-    pub async fn start(&self) -> io::Result<(ShimProcess, PipeWriter)> {
-        self.spawn().await.map(|spawned| (spawned.process, spawned.lifeline))
-    }
-
     /// Finds the shims of earlier runs, and removes the files of those that have exited.
     pub async fn discover(
         stage: &'static str,

@@ -50,13 +50,6 @@ pub async fn read<H: DeserializeOwned, B: Message + Default>(
     Ok(Received { header: serde_json::from_slice(&header)?, body: B::decode(body)?, files })
 }
 
-/// The earlier form of [`read`].
-pub async fn receive<H: DeserializeOwned, B: Message + Default>(
-    socket: &mut UnixStream,
-) -> io::Result<(H, B, Vec<OwnedFd>)> {
-    read(socket).await.map(|Received { header, body, files }| (header, body, files))
-}
-
 async fn write(socket: &mut UnixStream, bytes: &[u8], files: Vec<OwnedFd>) -> io::Result<()> {
     let first = || {
         let files: Vec<_> = files.iter().map(AsFd::as_fd).collect();

@@ -217,11 +217,6 @@ impl ShimProcess {
         Some(Self { version: VERSION, pid, start_ticks: stat.starttime, thaws: true })
     }
 
-    /// The earlier name of [`Self::find`].
-    pub fn of(pid: i32) -> Option<Self> {
-        Self::find(pid)
-    }
-
     /// Whether it has not exited. Reads /proc.
     pub fn is_running(&self) -> bool {
         let stat = Process::new(self.pid).and_then(|process| process.stat());

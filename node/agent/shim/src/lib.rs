@@ -59,9 +59,9 @@ pub use files::{
     VERSION, VolumeMounts, read as read_record, write as write_record,
 };
 pub use forking::client as fork_client;
-pub use forking::socket::{Received, receive, receive_any, send};
+pub use forking::socket::{Received, receive, send};
 pub use forward::Forwarding;
-pub use marked::{Member, find_members, kill_marked, marked_outside, members_given};
+pub use marked::{Member, find_members, kill_marked, marked_outside};
 use sandkeeper_agent_base::files::FileFault;
 pub use second_stage::timers_of_sandboxes;
 pub use watch::{HOST_SHUT_DOWN, Watch};

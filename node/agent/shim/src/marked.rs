@@ -53,16 +53,6 @@ fn mark(spec: &ShimSpec) -> (&str, &str) {
     (&spec.sandbox.sandbox_id, spec.envs.get(GENERATION_VARIABLE).map_or("", String::as_str))
 }
 
-/// The earlier form of [`find_members`].
-#[expect(clippy::implicit_hasher, reason = "the set comes from this module")]
-pub fn members_given(
-    spec: &ShimSpec,
-    shim: Option<ShimProcess>,
-    listed: Option<&HashSet<i32>>,
-) -> io::Result<Vec<(Stat, bool)>> {
-    Ok(find_members(spec, shim, listed)?.into_iter().map(|member| (member.stat, member.is_marked)).collect())
-}
-
 /// The marked processes, their descendants, and those of `shim`. `listed` is a result of [`marked_outside`].
 #[expect(clippy::implicit_hasher, reason = "the set comes from this module")]
 pub fn find_members(

@@ -54,12 +54,6 @@ impl CpuQuota {
     }
 }
 
-/// The earlier form of [`CpuQuota::new`].
-pub fn cpu_quota(cpu_millis: u64) -> (u64, u64) {
-    let CpuQuota { quota_micros, period_micros } = CpuQuota::new(cpu_millis);
-    (quota_micros, period_micros)
-}
-
 /// One control group of a sandbox: in version 1 there is one for each controller.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Group {

@@ -25,11 +25,6 @@ impl Host {
         Some(Self { pid, start_ticks: stat.starttime })
     }
 
-    /// The earlier name of [`Self::find`].
-    pub fn of(pid: i32) -> Option<Self> {
-        Self::find(pid)
-    }
-
     /// Opens the root directory of the process.
     ///
     /// # Errors

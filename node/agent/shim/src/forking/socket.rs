@@ -53,11 +53,6 @@ pub(crate) fn receive_with_files<T: DeserializeOwned>(
     }
 }
 
-/// The earlier form of [`receive`].
-pub fn receive_any<T: DeserializeOwned>(socket: &UnixStream) -> io::Result<Option<(T, Vec<OwnedFd>)>> {
-    Ok(receive(socket)?.map(|Received { message, files }| (message, files)))
-}
-
 /// Receives a message, and its files if it has any. `None`: the peer is gone.
 pub fn receive<T: DeserializeOwned>(mut socket: &UnixStream) -> io::Result<Option<Received<T>>> {
     let mut length = [0; 4];
