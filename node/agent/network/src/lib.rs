@@ -466,7 +466,7 @@ impl Networks {
         enter: impl FnOnce(&Path) -> io::Result<()> + Send + 'static,
     ) -> Result<(), SetupError> {
         let named = netns::path(&self.names.of_sandbox(&spec.sandbox_id));
-        let ids = self.ids.of(spec);
+        let ids = self.ids.for_sandbox(spec);
         let made = self.change_networks("cannot create the sandbox's network", move || {
             enter(&named)?;
             hub::configure_sandbox(ids)
