@@ -4,8 +4,10 @@ use sandkeeper_async::try_blocking;
 
 use crate::error::CliError;
 
-/// Runs `work` on a thread of its own.
-pub async fn blocking<T: Send + 'static>(
+pub use self::blocking_or_fail as blocking;
+
+/// Runs `work` on the blocking thread pool. Its error or its panic fails the command.
+pub async fn blocking_or_fail<T: Send + 'static>(
     work: impl FnOnce() -> anyhow::Result<T> + Send + 'static,
 ) -> Result<T, CliError> {
     Ok(try_blocking(work).await.map_err(anyhow::Error::new)??)

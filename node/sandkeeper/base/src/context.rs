@@ -144,9 +144,13 @@ impl Context {
         if !self.globals.credentials.authenticates() {
             return Ok(());
         }
-        match self.client.who_am_i().await.inspect(|me| self.reload_token(me)) {
-            Ok(me) if me.namespace.is_empty() => {}
-            Ok(me) => _ = self.own_namespace.set(me.namespace),
+        match self.client.who_am_i().await {
+            Ok(me) => {
+                self.start_token_reload(&me);
+                if !me.namespace.is_empty() {
+                    _ = self.own_namespace.set(me.namespace);
+                }
+            }
             // A node of an earlier release ignores credentials.
             Err(error) if error.code() == Some(Code::Unimplemented) => {}
             Err(error) => return Err(error.into()),
@@ -154,7 +158,7 @@ impl Context {
         Ok(())
     }
 
-    fn reload_token(&self, me: &v1::WhoAmIResponse) {
+    fn start_token_reload(&self, me: &v1::WhoAmIResponse) {
         let path = self.globals.credentials.token_file.as_deref();
         let Some(mut file) = TokenFile::new(path, &self.client, me) else { return };
         let reload = async move {
@@ -217,7 +221,7 @@ impl Context {
         self.globals.namespace.clone().filter(|namespace| !namespace.is_empty())
     }
 
-    /// The arguments that name a sandbox of this namespace in a suggested command.
+    /// The arguments that name a sandbox of this namespace in a suggested command, such as `web -n prod`.
     pub fn naming(&self, name: &str) -> String {
         self.chosen_namespace().map_or_else(|| name.to_owned(), |namespace| format!("{name} -n {namespace}"))
     }

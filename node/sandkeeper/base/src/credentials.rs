@@ -6,6 +6,7 @@ use std::path::{self, Path, PathBuf};
 
 use clap::{ArgMatches, Args};
 use sandkeeper_client::ClientBuilder;
+use sandkeeper_vocabulary::tokens;
 
 use crate::contexts::{self, Saved};
 use crate::error::CliError;
@@ -79,7 +80,7 @@ impl Credentials {
     pub const OPTIONS: [&str; 6] = ["ca_file", "tls", "token", "token_file", "cert_file", "key_file"];
 
     /// TLS with this CA, and a token.
-    pub fn of_token(ca_file: PathBuf, token: String) -> Self {
+    pub fn from_token(ca_file: PathBuf, token: String) -> Self {
         Self { ca_file: Some(ca_file), token: Some(Secret(token)), ..Self::default() }
     }
 
@@ -88,8 +89,12 @@ impl Credentials {
         let [token, token_file, cert_file] =
             ["token", "token_file", "cert_file"].map(|id| matches.value_source(id));
         // A flag ranks above a variable.
-        self.token.take_if(|_| token < token_file.max(cert_file));
-        self.token_file.take_if(|_| token_file < token.max(cert_file));
+        if token < token_file.max(cert_file) {
+            self.token = None;
+        }
+        if token_file < token.max(cert_file) {
+            self.token_file = None;
+        }
     }
 
     /// Takes from `other` what is not set here. A token or a certificate here replaces both of those in `other`.
@@ -109,9 +114,9 @@ impl Credentials {
 
     /// Returns the token. A token file is read now and not again, because it may be a pipe.
     pub fn load_token(&mut self) -> Result<Option<String>, CliError> {
-        if let Some(file) =
-            self.token_file.take_if(|file| self.token.is_none() && !is_token(&file.to_string_lossy()))
-        {
+        // A token in place of a path stays, so that `apply` reports it without printing it.
+        let file = self.token_file.take_if(|file| self.token.is_none() && !is_token(&file.to_string_lossy()));
+        if let Some(file) = file {
             self.token = Some(Secret(read_token(&file)?));
         }
         Ok(self.token.as_ref().map(|Secret(token)| token.clone()))
@@ -119,7 +124,8 @@ impl Credentials {
 
     /// Returns the CA certificates. A CA file is read now and not again, because a context outlives it.
     pub fn load_ca(&mut self) -> Result<Option<String>, CliError> {
-        if let Some(file) = self.ca_file.take_if(|file| !is_token(&file.to_string_lossy())) {
+        let file = self.ca_file.take_if(|file| !is_token(&file.to_string_lossy()));
+        if let Some(file) = file {
             let text = text_file::read(&file, contexts::MAX_FILE);
             self.ca = Some(text.map_err(|error| CliError::Usage(format!("CA file: {error:#}")))?);
         }
@@ -169,6 +175,7 @@ impl Credentials {
     /// Configures a client. This reads the token file.
     pub fn apply(&self, mut builder: ClientBuilder) -> Result<ClientBuilder, CliError> {
         let usage = |message: &str| Err(CliError::Usage(message.to_owned()));
+        // The error for a missing file would print the token.
         let files = [&self.ca_file, &self.token_file, &self.cert_file, &self.key_file];
         if files.into_iter().flatten().any(|path| is_token(&path.to_string_lossy()) && !path.exists()) {
             return usage("a token was given in place of a file; pass it with --token or SANDKEEPER_TOKEN");
@@ -205,7 +212,9 @@ impl Credentials {
 
 /// Whether `text` has the prefix of a token's secret, and so must not be repeated in a message.
 pub fn is_token(text: &str) -> bool {
-    ["skt_", "skj_", sandkeeper_client::text::E2B_KEY_PREFIX].iter().any(|prefix| text.starts_with(prefix))
+    [tokens::API_PREFIX, tokens::JOIN_PREFIX, sandkeeper_client::text::E2B_KEY_PREFIX]
+        .iter()
+        .any(|prefix| text.starts_with(prefix))
 }
 
 /// The text of a token file.

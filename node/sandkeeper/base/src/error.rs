@@ -4,6 +4,7 @@
 use std::io;
 
 use sandkeeper_client::{ClientError, Code, ConfigError, Reason, Refusal};
+use sandkeeper_vocabulary::capabilities;
 
 /// The exit code when work stops because the output pipe was closed, as for a process killed by SIGPIPE.
 pub const BROKEN_PIPE: u8 = 128 + 13;
@@ -143,7 +144,7 @@ pub fn advice(error: &ClientError) -> Option<&'static str> {
             {
                 Some("Send fewer requests, or raise --deadline to wait longer.")
             }
-            Code::ResourceExhausted if refusal.missing_capability() == Some("images") => Some(
+            Code::ResourceExhausted if refusal.missing_capability() == Some(capabilities::IMAGES) => Some(
                 "If this is a `sandkeeper dev` cluster, its banner says what this host lacks for containers.",
             ),
             Code::ResourceExhausted if refusal.missing_capability().is_some() => {

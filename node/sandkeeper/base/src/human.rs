@@ -1,19 +1,16 @@
 //! Human-readable formatting of values.
 
 use std::collections::BTreeMap;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 use jiff::Timestamp;
 use sandkeeper_client::v1;
+use sandkeeper_vocabulary::nanos::{MILLISECOND, MINUTE, SECOND};
 
 /// The placeholder for an empty table cell.
 pub const NONE: &str = "-";
 
-/// The local time in Unix nanoseconds. Used only to show ages, and for `--ttl` of an update.
-pub fn now_nanos() -> i64 {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    i64::try_from(since.as_nanos()).unwrap_or(i64::MAX)
-}
+pub use sandkeeper_system::unix_time::now_nanos;
 
 /// A duration in at most two units, as `kubectl` writes ages: `850ms`, `12s`, `3m12s`, `2h5m`, `3d4h`.
 pub fn duration(duration: Duration) -> String {
@@ -47,7 +44,7 @@ pub fn age(nanos: i64, now: i64) -> String {
     if nanos == 0 {
         return NONE.to_owned();
     }
-    let seconds = now.saturating_sub(nanos).max(0) / 1_000_000_000;
+    let seconds = now.saturating_sub(nanos).max(0) / SECOND;
     duration_or_zero(seconds)
 }
 
@@ -56,7 +53,7 @@ pub fn until(nanos: i64, now: i64) -> String {
     match nanos {
         0 => "never".to_owned(),
         nanos if nanos <= now => "over".to_owned(),
-        nanos => format!("in {}", duration_or_zero((nanos - now) / 1_000_000_000)),
+        nanos => format!("in {}", duration_or_zero((nanos - now) / SECOND)),
     }
 }
 
@@ -87,10 +84,10 @@ pub fn delta(nanos: i64) -> String {
     let nanos = nanos.max(0);
     match nanos {
         // This includes events of one log entry, which are 1 ns apart.
-        0..1_000_000 => format!("+{}µs", nanos / 1000),
-        1_000_000..1_000_000_000 => format!("+{:.1}ms", nanos as f64 / 1e6),
-        1_000_000_000..60_000_000_000 => format!("+{:.3}s", nanos as f64 / 1e9),
-        _ => format!("+{}", duration_or_zero(nanos / 1_000_000_000)),
+        0..MILLISECOND => format!("+{}µs", nanos / 1000),
+        MILLISECOND..SECOND => format!("+{:.1}ms", nanos as f64 / 1e6),
+        SECOND..MINUTE => format!("+{:.3}s", nanos as f64 / 1e9),
+        _ => format!("+{}", duration_or_zero(nanos / SECOND)),
     }
 }
 
@@ -103,6 +100,7 @@ pub fn cpu(millis: u64) -> String {
 /// Bytes in the largest binary unit that leaves a number of at least 1: `64MiB`, `1.5GiB`.
 pub fn bytes(bytes: u64) -> String {
     const UNITS: [&str; 5] = ["B", "KiB", "MiB", "GiB", "TiB"];
+    // Each unit covers ten bits.
     let unit = UNITS.len().min((63 - bytes.max(1).leading_zeros() as usize) / 10 + 1) - 1;
     let value = bytes as f64 / (1_u64 << (10 * unit)) as f64;
     if value.fract() == 0.0 {

@@ -51,8 +51,8 @@ impl Hangup {
     pub fn listen() -> io::Result<Self> {
         let is_ignored = is_ignored(SignalKind::hangup());
         // Always install a handler: children inherit an ignored signal, and `dev`'s sandboxes must receive SIGHUP.
-        let heard = signal(SignalKind::hangup())?;
-        Ok(Self((!is_ignored).then_some(heard)))
+        let handler = signal(SignalKind::hangup())?;
+        Ok(Self((!is_ignored).then_some(handler)))
     }
 
     /// Waits until the terminal is closed.
@@ -93,5 +93,6 @@ impl Fatal {
 
 fn is_ignored(kind: SignalKind) -> bool {
     let status = Process::myself().and_then(|this| this.status());
+    // Bit 0 of the mask is signal 1.
     status.is_ok_and(|status| status.sigign & (1 << (kind.as_raw_value() - 1)) != 0)
 }

@@ -19,6 +19,7 @@ pub mod interrupt;
 pub mod json;
 pub mod output;
 pub mod parse;
+mod parse_error;
 pub mod redact;
 pub mod roles;
 pub mod suggest;

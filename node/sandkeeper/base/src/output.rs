@@ -229,18 +229,39 @@ fn finish(mut table: Table) -> String {
     table.trim_fmt()
 }
 
-/// Runs `work`, and reports `what` on standard error if it is slow.
-pub async fn with_progress<T>(what: &str, work: impl Future<Output = T>) -> T {
-    with_bar(what, || (0, 0), Box::pin(work)).await
+/// How many bytes slow work has processed.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct ByteCount {
+    pub done: u64,
+    /// 0 if it is unknown.
+    pub total: u64,
 }
 
-/// Like [`with_progress`], with the bytes done and their total. A total of 0 means unknown.
-pub async fn with_bar<T>(what: &str, bytes: impl Fn() -> (u64, u64), work: impl Future<Output = T>) -> T {
-    with_steps(|| (what.to_owned(), bytes()), work).await
+/// What slow work is doing now.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Step {
+    pub what: String,
+    pub bytes: ByteCount,
+}
+
+impl From<(String, (u64, u64))> for Step {
+    fn from((what, (done, total)): (String, (u64, u64))) -> Self {
+        Self { what, bytes: ByteCount { done, total } }
+    }
+}
+
+/// Runs `work`, and reports `what` on standard error if it is slow.
+pub async fn with_progress<T>(what: &str, work: impl Future<Output = T>) -> T {
+    with_bar(what, ByteCount::default, Box::pin(work)).await
+}
+
+/// Like [`with_progress`], with a bar for the bytes.
+pub async fn with_bar<T>(what: &str, bytes: impl Fn() -> ByteCount, work: impl Future<Output = T>) -> T {
+    with_steps(|| Step { what: what.to_owned(), bytes: bytes() }, work).await
 }
 
 /// Like [`with_bar`], for work with several steps. `step` returns the current step and its bytes.
-pub async fn with_steps<T>(step: impl Fn() -> (String, (u64, u64)), work: impl Future<Output = T>) -> T {
+pub async fn with_steps<T, S: Into<Step>>(step: impl Fn() -> S, work: impl Future<Output = T>) -> T {
     tokio::pin!(work);
     tokio::select! {
         done = &mut work => return done,
@@ -254,14 +275,21 @@ pub async fn with_steps<T>(step: impl Fn() -> (String, (u64, u64)), work: impl F
                 bar.iter().for_each(ProgressBar::finish_and_clear);
                 return done;
             }
-            _ = ticks.tick() => match (&bar, step()) {
-                (Some(bar), (what, (done @ 1.., 0))) => move_bar(bar, &format!("{what}: {}", BinaryBytes(done)), 0, 0),
-                (None, (what, (done @ 1.., 0))) => note(format!("{what}: {} …", BinaryBytes(done))),
-                (Some(bar), (what, (done, total))) => move_bar(bar, &what, done, total),
-                (None, (what, (_, 0))) => note(format!("{what} …")),
-                (None, (what, (done, total))) => note(format!("{what} … {}%", done * 100 / total)),
-            },
+            _ = ticks.tick() => show_step(bar.as_ref(), step().into()),
         }
+    }
+}
+
+/// Moves the bar, or prints a line if there is none.
+fn show_step(bar: Option<&ProgressBar>, Step { what, bytes }: Step) {
+    match (bar, bytes) {
+        (Some(bar), ByteCount { done: done @ 1.., total: 0 }) => {
+            move_bar(bar, &format!("{what}: {}", BinaryBytes(done)), 0, 0);
+        }
+        (None, ByteCount { done: done @ 1.., total: 0 }) => note(format!("{what}: {} …", BinaryBytes(done))),
+        (Some(bar), ByteCount { done, total }) => move_bar(bar, &what, done, total),
+        (None, ByteCount { total: 0, .. }) => note(format!("{what} …")),
+        (None, ByteCount { done, total }) => note(format!("{what} … {}%", done * 100 / total)),
     }
 }
 

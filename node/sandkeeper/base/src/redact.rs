@@ -29,12 +29,12 @@ pub fn error(message: &str, line: &[String]) -> String {
 
 /// The words between a flag for secrets and the next flag. A misplaced value is among them, as in `--secret-env A b`.
 fn after_secret_flags(line: &[String]) -> impl Iterator<Item = &str> {
-    let mut follows = false;
+    let mut is_after_secret_flag = false;
     line.iter().filter_map(move |word| {
         if !word.starts_with('-') {
-            return follows.then_some(word.as_str());
+            return is_after_secret_flag.then_some(word.as_str());
         }
-        follows = SECRET_FLAGS.iter().any(|flag| word.starts_with(flag));
-        word.split_once('=').filter(|_| follows).map(|(_, value)| value)
+        is_after_secret_flag = SECRET_FLAGS.iter().any(|flag| word.starts_with(flag));
+        word.split_once('=').filter(|_| is_after_secret_flag).map(|(_, value)| value)
     })
 }

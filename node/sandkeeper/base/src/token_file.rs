@@ -20,8 +20,10 @@ pub struct TokenFile {
     path: PathBuf,
     client: Client,
     token_id: String,
-    /// The contents that were tried last, and when they are tried again.
-    tried: (String, Option<Instant>),
+    /// The contents that were tried last.
+    tried: String,
+    /// When those contents are tried again, if the attempt has failed.
+    retry_at: Option<Instant>,
 }
 
 impl TokenFile {
@@ -33,7 +35,8 @@ impl TokenFile {
             path,
             client: client.clone(),
             token_id,
-            tried: Default::default(),
+            tried: String::new(),
+            retry_at: None,
         })
     }
 
@@ -42,11 +45,12 @@ impl TokenFile {
         loop {
             sleep(POLL_INTERVAL).await;
             let Some(secret) = self.read().await else { continue };
-            if secret == self.tried.0 && self.tried.1.is_none_or(|again| Instant::now() < again) {
+            if secret == self.tried && self.retry_at.is_none_or(|again| Instant::now() < again) {
                 continue;
             }
             let switched = self.switch_to(&secret).await;
-            self.tried = (secret.clone(), switched.is_err().then(|| Instant::now() + RETRY_PAUSE));
+            self.tried.clone_from(&secret);
+            self.retry_at = switched.is_err().then(|| Instant::now() + RETRY_PAUSE);
             match switched {
                 Ok(true) => return secret,
                 Ok(false) => {}

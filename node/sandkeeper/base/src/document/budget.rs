@@ -18,7 +18,7 @@ pub struct Size {
 
 impl Size {
     /// One key or value with this text.
-    pub fn of(text: &str) -> Self {
+    pub fn for_text(text: &str) -> Self {
         Self { values: 1, bytes: text.len() }
     }
 }

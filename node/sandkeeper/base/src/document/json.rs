@@ -12,14 +12,14 @@ use super::budget::{Budget, Size};
 use super::node::{Error, Key, Node, Value, check_unique};
 
 /// Why a text was not parsed.
-pub enum Failure {
+pub enum JsonError {
     /// The text is not JSON.
     Syntax(Error),
     /// The text exceeds a limit or repeats a key.
     Rejected(Error),
 }
 
-impl Failure {
+impl JsonError {
     pub fn into_error(self) -> Error {
         let (Self::Syntax(error) | Self::Rejected(error)) = self;
         error
@@ -27,7 +27,7 @@ impl Failure {
 }
 
 /// Parses consecutive values.
-pub fn parse(text: &str, budget: Budget) -> Result<Vec<Node>, Failure> {
+pub fn parse(text: &str, budget: Budget) -> Result<Vec<Node>, JsonError> {
     let source = Source {
         text,
         offset: Cell::new(0),
@@ -38,21 +38,22 @@ pub fn parse(text: &str, budget: Budget) -> Result<Vec<Node>, Failure> {
     };
     let mut parser = serde_json::Deserializer::from_reader(&source);
     let mut values = Vec::new();
+    // `end` skips white space, and fails if another value follows.
     while parser.end().is_err() {
         match (Seed { source: &source, depth: 0 }).deserialize(&mut parser) {
             Ok(value) => values.push(value),
             Err(error) => {
-                return Err(source.rejection.take().map_or_else(|| syntax(&error), Failure::Rejected));
+                return Err(source.rejection.take().map_or_else(|| syntax(&error), JsonError::Rejected));
             }
         }
     }
     Ok(values)
 }
 
-fn syntax(error: &serde_json::Error) -> Failure {
+fn syntax(error: &serde_json::Error) -> JsonError {
     let message = error.to_string();
     let cause = message.rsplit_once(" at line ").map_or(message.as_str(), |(cause, _)| cause);
-    Failure::Syntax(Error::new(error.line(), format!("invalid JSON at column {}: {cause}", error.column())))
+    JsonError::Syntax(Error::new(error.line(), format!("invalid JSON at column {}: {cause}", error.column())))
 }
 
 /// The text and the state of its parser.
@@ -71,10 +72,8 @@ struct Source<'a> {
 
 impl io::Read for &Source<'_> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let (Some(&byte), Some(first)) = (self.text.as_bytes().get(self.offset.get()), buffer.first_mut())
-        else {
-            return Ok(0);
-        };
+        let Some(&byte) = self.text.as_bytes().get(self.offset.get()) else { return Ok(0) };
+        let Some(first) = buffer.first_mut() else { return Ok(0) };
         *first = byte;
         self.offset.set(self.offset.get() + 1);
         if byte == b'\n' {
@@ -102,7 +101,7 @@ impl Seed<'_> {
     /// Counts the node that the parser has reached, and returns its line.
     fn count<E: de::Error>(self, text: &str) -> Result<usize, E> {
         let line = self.source.token_line.get();
-        let spent = self.source.budget.borrow_mut().spend(Size::of(text), self.depth, line);
+        let spent = self.source.budget.borrow_mut().spend(Size::for_text(text), self.depth, line);
         spent.map(|()| line).map_err(|error| self.reject(error))
     }
 

@@ -28,8 +28,8 @@ pub fn parse_within(text: &str, allowance: &mut usize) -> Result<Vec<Node>, Erro
     }
     let json_error = match json::parse(text, Budget::limited()) {
         Ok(documents) => return Ok(documents),
-        Err(json::Failure::Rejected(error)) => return Err(error),
-        Err(json::Failure::Syntax(error)) => error,
+        Err(json::JsonError::Rejected(error)) => return Err(error),
+        Err(json::JsonError::Syntax(error)) => error,
     };
     // YAML's flow style starts like JSON, but its keys rarely have double quotes.
     let first_key = start.trim_start_matches(|c: char| matches!(c, '{' | '[') || c.is_whitespace());
@@ -46,7 +46,7 @@ pub fn parse_within(text: &str, allowance: &mut usize) -> Result<Vec<Node>, Erro
 
 /// Parses consecutive JSON values.
 pub fn parse_json(text: &str) -> Result<Vec<Node>, Error> {
-    json::parse(text, Budget::limited()).map_err(json::Failure::into_error)
+    json::parse(text, Budget::limited()).map_err(json::JsonError::into_error)
 }
 
 /// YAML reads a `//` comment, or two values without a comma between them, as one unquoted string.

@@ -6,6 +6,8 @@ use std::rc::Rc;
 
 use sandkeeper_client::text;
 
+use crate::parse_error::ParseError;
+
 /// A value and the line on which it starts. A clone shares its content.
 #[derive(Clone, Debug)]
 pub struct Node {
@@ -54,7 +56,7 @@ impl Node {
     }
 
     /// Parses the text of a scalar.
-    pub fn parse<T>(&self, parser: impl FnOnce(&str) -> Result<T, String>) -> Result<T, Error> {
+    pub fn parse<T>(&self, parser: impl FnOnce(&str) -> Result<T, ParseError>) -> Result<T, Error> {
         parser(self.text()?.trim()).map_err(|message| self.error(message))
     }
 

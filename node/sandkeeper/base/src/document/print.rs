@@ -76,7 +76,8 @@ fn write_entry(out: &mut String, key: &str, value: &Node, indent: usize) {
         write_text(out, key, indent + 2);
         pad(out, indent);
         out.push_str(": ");
-        return write_node(out, value, indent + 2);
+        write_node(out, value, indent + 2);
+        return;
     }
     write_inline(out, key);
     let (separator, indent) = match &value.value {
@@ -112,7 +113,8 @@ fn write_text(out: &mut String, text: &str, indent: usize) {
     let has_trailing_space = text.ends_with(' ') || text.contains(" \n");
     if !text.contains('\n') || has_trailing_space || text.contains(|c| c != '\n' && needs_escape(c)) {
         write_inline(out, text);
-        return out.push('\n');
+        out.push('\n');
+        return;
     }
     let indentation = if text.starts_with([' ', '\n']) { "2" } else { "" };
     let chomping = match text.strip_suffix('\n') {

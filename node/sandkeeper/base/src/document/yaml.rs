@@ -61,7 +61,12 @@ impl Builder<'_> {
     /// The next node, or `None` at the end of the enclosing list, mapping or input.
     fn node(&mut self, depth: usize, role: Role) -> Result<Option<Node>, Error> {
         let (event, line) = loop {
-            match self.parser.next().transpose().map_err(|error| syntax(self.syntax_error.insert(error)))? {
+            let next = self.parser.next().transpose().map_err(|error| {
+                let reported = syntax(&error);
+                self.syntax_error = Some(error);
+                reported
+            });
+            match next? {
                 None | Some((Event::SequenceEnd { .. } | Event::MappingEnd { .. }, _)) => return Ok(None),
                 Some((event, span)) if event.is_node() => break (event, span.start.line()),
                 Some(_) => {}
@@ -75,7 +80,7 @@ impl Builder<'_> {
             return Ok(Some(Node { line, value: node.value.clone() }));
         }
         let before = self.budget.used();
-        self.budget.spend(Size::of(event.scalar().map_or("", |(text, _)| text)), depth, line)?;
+        self.budget.spend(Size::for_text(event.scalar().map_or("", |(text, _)| text)), depth, line)?;
         let tag = event.tag().map(|tag| standard_tag(tag, line)).transpose()?;
         let value = match &event {
             Event::Scalar { value, style: ScalarStyle::Plain { .. }, .. } if !(self.allow_plain)(value) => {
@@ -153,7 +158,12 @@ fn merge(entries: &mut Vec<(Key, Node)>) -> Result<(), Error> {
     let mut keys: HashSet<Rc<str>> = entries.iter().map(|(key, _)| key.text.clone()).collect();
     for source in sources {
         let source = source.entries().map_err(|error| error.within("<<"))?;
-        entries.extend(source.iter().filter(|(key, _)| keys.insert(key.text.clone())).cloned());
+        for (key, value) in source {
+            let is_new = keys.insert(key.text.clone());
+            if is_new {
+                entries.push((key.clone(), value.clone()));
+            }
+        }
     }
     Ok(())
 }

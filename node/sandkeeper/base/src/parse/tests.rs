@@ -34,9 +34,9 @@ fn memory_in_binary_and_decimal_units() {
 
 #[test]
 fn a_small_size_needs_a_unit() {
-    assert!(size("8192").unwrap_err().ends_with("did you mean 8192MiB?"));
-    assert!(volume_size("20").unwrap_err().ends_with("did you mean 20MiB or 20GiB?"));
-    assert!(size("512m").unwrap_err().ends_with("did you mean 512MiB?"));
+    assert!(size("8192").unwrap_err().to_string().ends_with("did you mean 8192MiB?"));
+    assert!(volume_size("20").unwrap_err().to_string().ends_with("did you mean 20MiB or 20GiB?"));
+    assert!(size("512m").unwrap_err().to_string().ends_with("did you mean 512MiB?"));
     assert!(size("1048575").is_err());
     for (text, value) in [("0", 0), ("1048576", 1 << 20), ("8192B", 8192), ("512Mi", 512 << 20)] {
         assert_eq!(size(text), Ok(value), "{text}");
@@ -69,10 +69,10 @@ fn listen_addresses_and_registries() {
     for (text, why) in
         [("::1:80", "brackets"), ("localhost:80", "IP address"), ("0.0.0.0", "port is missing")]
     {
-        assert!(listen_address(text).unwrap_err().contains(why), "{text}");
+        assert!(listen_address(text).unwrap_err().to_string().contains(why), "{text}");
     }
     assert!(registry("registry.lan").is_ok() && registry("registry.lan:5000").is_ok());
-    assert!(registry("http://registry.lan:5000").unwrap_err().contains("URL"));
+    assert!(registry("http://registry.lan:5000").unwrap_err().to_string().contains("URL"));
 }
 
 #[test]
@@ -85,7 +85,7 @@ fn mounts_and_volume_sizes() {
         assert!(mount(text).is_err(), "{text}");
     }
     for text in ["/tmp:/srv", ".:/srv", "a/b:/srv"] {
-        assert!(mount(text).unwrap_err().contains("host directories"), "{text}");
+        assert!(mount(text).unwrap_err().to_string().contains("host directories"), "{text}");
     }
     assert_eq!(volume_size("5GiB"), Ok(5 << 30));
     assert!(volume_size("0GiB").is_err());
@@ -100,11 +100,11 @@ fn durations_pairs_ports_and_ranges() {
     assert!(pair("=a").is_err() && pair("a").is_err());
     assert_eq!(port("8080"), Ok(8080));
     assert!(port("0").is_err() && port("65536").is_err() && port("http").is_err());
-    assert_eq!(published_port("80:8080"), Ok((Some(80), 8080)));
-    assert_eq!(published_port("8080"), Ok((None, 8080)));
+    assert_eq!(published_port("80:8080"), Ok(PublishedPort { host_port: Some(80), port: 8080 }));
+    assert_eq!(published_port("8080"), Ok(PublishedPort { host_port: None, port: 8080 }));
     assert!(published_port("80:").is_err() && published_port("1.2.3.4:80:80").is_err());
-    assert_eq!(port_and_path("80/a/b?c"), Ok((80, "/a/b?c".into())));
-    assert_eq!(port_and_path("80"), Ok((80, String::new())));
+    assert_eq!(http_check("80/a/b?c"), Ok(v1::HttpCheck { port: 80, path: "/a/b?c".into() }));
+    assert_eq!(http_check("80"), Ok(v1::HttpCheck { port: 80, path: String::new() }));
     assert_eq!(port_range("1-65535"), Ok(1..=65_535));
     assert!(port_range("0-5").is_err() && port_range("6-5").is_err() && port_range("80").is_err());
     assert_eq!(share("0.25"), Ok(0.25));
