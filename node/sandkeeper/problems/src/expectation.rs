@@ -6,7 +6,7 @@ use std::sync::Arc;
 use regex::bytes::Regex;
 use sandkeeper_client::v1::{self, CaseStatus, JobStatus};
 
-/// A set of the following.
+/// A set of verdicts, with one bit for each of the constants below.
 pub type Verdicts = u8;
 pub const ACCEPTED: Verdicts = 1;
 pub(crate) const PARTIAL: Verdicts = 1 << 1;
@@ -22,7 +22,7 @@ pub(crate) const PASSED: Verdicts = ACCEPTED | PARTIAL;
 pub struct Expectation {
     /// In the package's words.
     pub label: String,
-    /// Without any, the solution is only shown.
+    /// All must hold. Without any, the solution is only shown.
     pub rules: Vec<Rule>,
     /// The rules may hold for the first failure alone, because judges of this format stop there.
     pub is_lazy: bool,

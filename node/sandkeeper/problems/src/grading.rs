@@ -26,7 +26,11 @@ pub(crate) const ANY_ACCEPTED: &str = "accept_if_any_accepted";
 pub(crate) const IGNORE_SAMPLE: &str = "ignore_sample";
 
 /// What the package's grader has made of each question. A question is a line with its arguments, and then its input.
-pub type Answers = BTreeMap<String, Result<Grade, String>>;
+pub type Answers = BTreeMap<String, Result<Grade, GraderFailure>>;
+
+/// Why the package's grader has given no grade.
+#[derive(Debug)]
+pub struct GraderFailure(pub String);
 
 pub struct Grading {
     pub root: Group,
@@ -176,6 +180,7 @@ impl Group {
         };
         Grade {
             verdict: decisive.map_or(CaseStatus::Accepted, |grade| grade.verdict),
+            // Round as a grader that prints its score would.
             score: format!("{score:.6}").parse().unwrap_or(score),
         }
     }
@@ -272,6 +277,7 @@ impl<'a> Walk<'a, '_> {
                 Child::Test(index) => Ok(self.test(*index, &group.rules)),
                 Child::Group(inner) => self.group(inner),
             };
+            // A child that waits for the grader may turn out rejected, so nothing is asked about later ones yet.
             let may_be_rejected = !graded.as_ref().is_ok_and(Grade::is_accepted);
             match graded {
                 Ok(grade) => grades.push(grade),
@@ -330,9 +336,9 @@ impl<'a> Walk<'a, '_> {
         }
         match self.answers.get(&question) {
             None => Err(Stop::Questions([question].into())),
-            Some(Err(error)) => Err(Stop::Error(format!("data/{}: {error}", group.name))),
+            Some(Err(GraderFailure(error))) => Err(Stop::Error(format!("data/{}: {error}", group.name))),
             Some(Ok(answer)) => {
-                // A child tells which kind of run-time error it was.
+                // A child shows which kind of run-time error it was.
                 let cause = grades.iter().find(|grade| grade.rank() == answer.rank());
                 Ok(Grade { verdict: cause.unwrap_or(answer).verdict, ..*answer })
             }

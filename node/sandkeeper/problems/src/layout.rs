@@ -11,13 +11,13 @@ use crate::problem::MAX_TESTS;
 use crate::tree::{MAX_ENTRIES, base_name, extension};
 
 /// Kattis keeps the tests of its validators in these directories.
-const OF_VALIDATORS: [&str; 3] = ["invalid_input", "invalid_output", "valid_output"];
+const VALIDATOR_DIRS: [&str; 3] = ["invalid_input", "invalid_output", "valid_output"];
 /// The beginnings of names that are ignored without a warning.
 const METADATA: [&str; 5] = ["._", ".DS_Store", ".git", "__MACOSX", "README"];
 /// The extensions of files that describe tests. They cause no warning either.
 const DESCRIPTIONS: [&str; 3] = ["desc", "hint", "yaml"];
 /// The extensions that say nothing about the role of a file.
-const OF_DATA: [&str; 6] = ["txt", "dat", "json", "csv", "tsv", "xml"];
+const DATA_EXTENSIONS: [&str; 6] = ["txt", "dat", "json", "csv", "tsv", "xml"];
 /// The most files that the warning names.
 const MAX_NAMED: usize = 50;
 
@@ -79,11 +79,12 @@ fn list(root: &Path) -> Result<(Vec<PathBuf>, BTreeSet<PathBuf>)> {
             if METADATA.into_iter().any(starts_with) {
                 continue;
             }
-            if starts_with(".") || OF_VALIDATORS.iter().any(|known| name == *known) {
+            if starts_with(".") || VALIDATOR_DIRS.iter().any(|known| name == *known) {
                 skipped.insert(directory.join(name));
             } else if !entry.path().is_dir() {
                 files.push(directory.join(name));
             } else if !real.starts_with(entry.path().canonicalize()?) {
+                // A link to an enclosing directory is left out, because it would be a loop.
                 pending.push(directory.join(name));
             }
         }
@@ -158,25 +159,25 @@ fn only(files: Option<&Vec<PathBuf>>) -> Result<Option<PathBuf>> {
 fn classify(path: &str) -> (String, Role) {
     let mut parts: Vec<_> = path.split('/').collect();
     let name = parts.pop().unwrap_or_default();
-    let of_directory = parts.iter().rev().find_map(|part| role_of(part));
+    let directory_role = parts.iter().rev().find_map(|part| role_of(part));
     parts.retain(|part| role_of(part).is_none());
 
-    let of_text = name.strip_suffix(".txt").or(name.strip_suffix(".TXT"));
-    let name = of_text.unwrap_or(name);
+    let without_txt = name.strip_suffix(".txt").or(name.strip_suffix(".TXT"));
+    let name = without_txt.unwrap_or(name);
     let (stem, extension) = name.rsplit_once('.').unwrap_or((name, ""));
-    let of_extension = match extension.to_lowercase().as_str() {
+    let extension_role = match extension.to_lowercase().as_str() {
         "a" | "ok" | "sol" => Some(Role::Answer),
         other => role_of(other),
     };
-    let (name, role) = if of_extension.is_some() {
-        (stem.to_owned(), of_extension)
+    let (name, role) = if extension_role.is_some() {
+        (stem.to_owned(), extension_role)
     } else if extension.starts_with(char::is_alphabetic) {
         // `in/2.large.txt` is an input only if it has an answer.
-        (name.to_owned(), of_text.and(of_directory).filter(|role| *role != Role::Input))
+        (name.to_owned(), without_txt.and(directory_role).filter(|role| *role != Role::Input))
     } else {
         let mut words = runs(name, u8::is_ascii_alphabetic);
         let marker = words.iter().rposition(|word| role_of(word).is_some()).map(|at| words.remove(at));
-        (words.concat(), of_directory.or(marker.as_deref().and_then(role_of)))
+        (words.concat(), directory_role.or(marker.as_deref().and_then(role_of)))
     };
     parts.push(&name);
     (parts.join("/"), role.unwrap_or(Role::Unmarked))
@@ -197,8 +198,8 @@ fn classify_loosely(path: &str) -> Option<(String, Role)> {
         _ => role_of(word),
     };
     let kind = extension(&path).trim_end_matches(char::is_numeric);
-    let stem = if OF_DATA.contains(&kind) { path.strip_suffix(kind)? } else { &path };
-    if !(kind.is_empty() || OF_DATA.contains(&kind) || marker(kind).is_some()) {
+    let stem = if DATA_EXTENSIONS.contains(&kind) { path.strip_suffix(kind)? } else { &path };
+    if !(kind.is_empty() || DATA_EXTENSIONS.contains(&kind) || marker(kind).is_some()) {
         return None;
     }
     let parts = stem.split(|letter: char| !letter.is_alphanumeric());

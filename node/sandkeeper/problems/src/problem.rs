@@ -37,7 +37,7 @@ pub struct Problem {
     pub cpp_standard: Option<u8>,
     /// The languages of solutions. Without any, all are permitted.
     pub languages: Vec<String>,
-    /// The package's own.
+    /// The solutions that the package contains.
     pub solutions: Vec<Solution>,
     /// Files that are compiled with each solution. Those without a language serve the languages that have none.
     pub included: Vec<Source>,
@@ -79,7 +79,8 @@ pub struct DerivedTime {
 }
 
 impl DerivedTime {
-    pub fn of(self, slowest: Duration) -> Duration {
+    /// The time limit if the slowest correct solution takes this long.
+    pub fn limit_for(self, slowest: Duration) -> Duration {
         self.resolution * ((slowest.div_duration_f64(self.resolution) * self.factor).ceil() as u32).max(1)
     }
 }

@@ -57,6 +57,7 @@ fn interpret(tree: &Tree, root: &Element) -> Result<Problem> {
         let mut source = program(tree, asset)?;
         for resource in root.all("files/resources/file") {
             let path = resource.get("path");
+            // Resources are shared by all of the package's programs, so take those that this one may include or import.
             let is_module = extension(path) == "py" && extension(&source.name) == "py";
             if HEADER_EXTENSIONS.contains(&extension(path)) || is_module || serves(resource, role) {
                 source.files.push(tree.load(path, base_name(path))?);
@@ -104,7 +105,8 @@ fn tests(tree: &Tree, set: &Element) -> Result<Vec<Test>> {
         let (answer, _) = find("answer-path-pattern")?;
         let mut case = v1::JobCase::default();
         if let Some(test) = described.get(index) {
-            (case.group, case.points) = (test.get("group").to_owned(), points(test)?);
+            test.get("group").clone_into(&mut case.group);
+            case.points = points(test)?;
         }
         Ok(Test { name, input, answer: Some(answer), case })
     };
@@ -134,6 +136,7 @@ fn groups(set: &Element, tests: &mut [Test]) -> Result<Vec<v1::CaseGroup>> {
     let mut groups = Vec::<v1::CaseGroup>::new();
     let is_scored = tests.iter().any(|test| test.case.points.is_some())
         || declared.iter().any(|group| !group.get("points").is_empty());
+    // Groups are listed in the order of their first tests. Without points they are dropped.
     for Test { case, .. } in &mut *tests {
         if !is_scored {
             case.group.clear();
@@ -150,6 +153,7 @@ fn groups(set: &Element, tests: &mut [Test]) -> Result<Vec<v1::CaseGroup>> {
         let Some(element) = declared.iter().find(|element| element.get("name") == group.name) else {
             continue;
         };
+        // A group without tests is not in the job, so nothing can depend on it.
         let needed =
             element.all("dependencies/dependency").into_iter().map(|other| other.get("group").to_owned());
         group.depends_on = needed.filter(|name| tests.iter().any(|test| test.case.group == *name)).collect();

@@ -15,7 +15,8 @@ use crate::tree::{MAX_DEPTH, MAX_ENTRIES};
 
 /// An archive may grow by this factor, within these bounds.
 const MAX_RATIO: u64 = 200;
-const UNPACKED_BYTES: (u64, u64) = (256 << 20, 16 << 30);
+const MIN_UNPACKED_BYTES: u64 = 256 << 20;
+const MAX_UNPACKED_BYTES: u64 = 16 << 30;
 const MAX_LINK_BYTES: u64 = 4096;
 /// The limit of a name, and of a link's target.
 const MAX_LEVELS: usize = 2 * MAX_DEPTH;
@@ -27,7 +28,7 @@ pub fn unpack(path: &Path, target: &Path) -> Result<u64> {
     ensure!(found.is_file(), "it is neither a directory nor a zip archive");
     let mut archive = ZipArchive::new(BufReader::new(File::open(path)?))
         .context("it is neither a directory nor a zip archive")?;
-    let limit = found.len().saturating_mul(MAX_RATIO).clamp(UNPACKED_BYTES.0, UNPACKED_BYTES.1);
+    let limit = found.len().saturating_mul(MAX_RATIO).clamp(MIN_UNPACKED_BYTES, MAX_UNPACKED_BYTES);
     let mut links = Vec::new();
     for (index, name) in check(&mut archive, found.len(), limit)?.into_iter().enumerate() {
         let mut unpack = || {
@@ -47,6 +48,7 @@ pub fn unpack(path: &Path, target: &Path) -> Result<u64> {
                 return Ok(());
             }
             let size = entry.size();
+            // Of the recorded mode, only the permission to execute is kept.
             let mode = 0o600 | (entry.unix_mode().unwrap_or(0) & 0o100);
             let mut file = File::options().write(true).create_new(true).mode(mode).open(path)?;
             ensure!(

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use anyhow::{Result, ensure};
 use regex::bytes::Regex;
 use sandkeeper_cli_base::human;
+use sandkeeper_cli_base::parse::ParseError;
 
 use super::settings::Settings;
 use crate::source::{PYTHON, Source};
@@ -27,7 +28,9 @@ impl<'a> Contents<'a> {
     pub fn new(tree: &'a Tree, mut declared: Settings) -> Result<Self> {
         let short = |text: &str| {
             let text = (text.len() <= MAX_CONSTANT_BYTES).then(|| text.to_owned());
-            text.ok_or_else(|| format!("it exceeds the limit of {MAX_CONSTANT_BYTES} bytes"))
+            text.ok_or_else(|| {
+                ParseError::from(format!("it exceeds the limit of {MAX_CONSTANT_BYTES} bytes"))
+            })
         };
         let mut constants = BTreeMap::new();
         for name in declared.keys() {

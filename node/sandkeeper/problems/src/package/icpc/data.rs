@@ -13,10 +13,10 @@ use crate::problem::{MAX_LINKED_TESTS, MAX_TESTS, Test};
 use crate::tree::{base_name, extension};
 
 /// The keys of a test or a directory on which judging does not depend.
-const DESCRIPTIVE: &str = "input_validator_flags input_validator_args input_visualizer_args output_visualizer_args \
+const DESCRIPTIVE_KEYS: &str = "input_validator_flags input_validator_args input_visualizer_args output_visualizer_args \
     full_feedback hint description";
 /// These directories in `data` test the validators.
-const OF_VALIDATORS: [&str; 3] = ["invalid_", "valid_output", "bad"];
+const VALIDATOR_DIR_PREFIXES: [&str; 3] = ["invalid_", "valid_output", "bad"];
 const MAX_DIRECTORIES: usize = 4 * MAX_TESTS;
 
 #[derive(Default)]
@@ -51,13 +51,13 @@ impl Reader<'_> {
             "{path} exceeds the limit of {MAX_DIRECTORIES} directories"
         );
         let tree = self.contents.tree;
-        let name = short(path);
+        let name = path_in_data(path);
         let [newer, older] = ["test_group", "testdata"].map(|stem| format!("{path}/{stem}.yaml"));
         let is_older = !tree.has(&newer) || (self.has_legacy_scores && tree.has(&older));
         let file = if is_older { older } else { newer };
         let mut settings = self.contents.settings(&file)?;
         self.data.has_legacy_keys |= legacy::KEYS.into_iter().any(|key| settings.has(key));
-        let changes = Changes::of_directory(&mut settings)?;
+        let changes = Changes::from_directory(&mut settings)?;
         let rules = self.overrides.over(&changes.over(outer));
         changes.check_flags(&rules, name, &file);
         self.data.legacy.insert(name.to_owned(), rules.clone());
@@ -80,7 +80,7 @@ impl Reader<'_> {
             ensure!(extension(base) != "files", "{entry}: files for a single test are not supported");
             if name.is_empty() && !["sample", "secret"].contains(&base) {
                 if (is_directory || extension(base) == "in")
-                    && !OF_VALIDATORS.iter().any(|own| base.starts_with(own))
+                    && !VALIDATOR_DIR_PREFIXES.iter().any(|own| base.starts_with(own))
                 {
                     warning(&format!("{entry} is outside data/sample and data/secret, and is not judged"));
                 }
@@ -106,7 +106,7 @@ impl Reader<'_> {
         let tree = self.contents.tree;
         let checker_args = finish(self.contents.settings(&format!("{stem}.yaml"))?, inherited)?;
         self.data.tests.push(Test {
-            name: short(stem).to_owned(),
+            name: path_in_data(stem).to_owned(),
             input: tree.resolve(&format!("{stem}.in"))?,
             answer: Some(tree.resolve(&format!("{stem}.ans"))?),
             case: v1::JobCase { checker_args, ..Default::default() },
@@ -116,7 +116,7 @@ impl Reader<'_> {
 }
 
 /// A path without `data/`.
-fn short(path: &str) -> &str {
+fn path_in_data(path: &str) -> &str {
     path.split_once('/').map_or("", |(_, rest)| rest)
 }
 
@@ -136,6 +136,6 @@ fn finish(mut settings: Settings, inherited: &[String]) -> Result<Vec<String>> {
         settings.words(FLAGS)
     }?;
     let arguments = settings.words("output_validator_args")?.or(flags);
-    settings.finish(DESCRIPTIVE);
+    settings.finish(DESCRIPTIVE_KEYS);
     Ok(arguments.unwrap_or_else(|| inherited.to_vec()))
 }

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use anyhow::{Result, ensure};
+use sandkeeper_cli_base::parse::ParseError;
 use sandkeeper_client::v1::{self, GroupScoring};
 
 use super::settings::{Settings, number};
@@ -31,7 +32,7 @@ impl Scoring {
         let aggregation = |text: &str| match text {
             "sum" => Ok(GroupScoring::Sum),
             "min" | "pass-fail" => Ok(GroupScoring::Min),
-            _ => Err(format!("expected pass-fail, sum or min, found `{text:.60}`")),
+            _ => Err(ParseError::from(format!("expected pass-fail, sum or min, found `{text:.60}`"))),
         };
         // The drafts have these in a mapping.
         let mut draft = settings.mapping("scoring")?;

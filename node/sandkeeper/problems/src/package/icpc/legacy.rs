@@ -1,9 +1,10 @@
-//! Reads the grading rules of the legacy format, and tells a job which tests it need not run.
+//! Reads the grading rules of the legacy format, and derives which tests a job need not run.
 
 use std::collections::BTreeMap;
 use std::ops::{Range, RangeInclusive};
 
 use anyhow::{Result, ensure};
+use sandkeeper_cli_base::parse::ParseError;
 use sandkeeper_client::v1::{self, GroupScoring};
 
 use super::settings::{Settings, one_of};
@@ -37,32 +38,32 @@ pub struct Changes {
 
 impl Changes {
     /// From `testdata.yaml`.
-    pub fn of_directory(settings: &mut Settings) -> Result<Self> {
+    pub fn from_directory(settings: &mut Settings) -> Result<Self> {
         Ok(Self {
             breaks: settings.value("on_reject", one_of("break continue"))?.map(|word| word == "break"),
             has_custom_grader: settings
                 .value("grading", one_of("default custom"))?
                 .map(|word| word == "custom"),
             flags: settings.words("grader_flags")?,
-            ..Self::of_scores(settings)?
+            ..Self::from_scores(settings)?
         })
     }
 
     /// From `grading` in `problem.yaml`, where old packages override the rules of all directories.
-    pub fn of_problem(settings: &mut Settings) -> Result<Self> {
+    pub fn from_problem(settings: &mut Settings) -> Result<Self> {
         let on_reject = settings.value("on_reject", one_of("first_error worst_error grade"))?;
         let breaks = on_reject.filter(|word| word != "worst_error").map(|word| word == "first_error");
-        Ok(Self { breaks, ..Self::of_scores(settings)? })
+        Ok(Self { breaks, ..Self::from_scores(settings)? })
     }
 
-    fn of_scores(settings: &mut Settings) -> Result<Self> {
+    fn from_scores(settings: &mut Settings) -> Result<Self> {
         let bound = |text: &str| {
             let number = text.parse().ok().filter(|number: &f64| !number.is_nan());
-            number.ok_or_else(|| format!("expected a number, found `{text:.60}`"))
+            number.ok_or_else(|| ParseError::from(format!("expected a number, found `{text:.60}`")))
         };
         let score = |text: &str| {
             let number = Some(bound(text)?).filter(|number| number.abs() <= MAX_POINTS);
-            number.ok_or_else(|| format!("it exceeds the limit of {MAX_POINTS:e}"))
+            number.ok_or_else(|| ParseError::from(format!("it exceeds the limit of {MAX_POINTS:e}")))
         };
         let range = settings.list("range", bound)?;
         let is_valid = |bounds: &Vec<f64>| matches!(bounds[..], [low, high] if low <= high);
@@ -139,7 +140,7 @@ struct Place<'a> {
 
 impl Place<'_> {
     /// Whether the later tests of `other` cannot count after a rejected test here.
-    fn ends(&self, other: &Self) -> bool {
+    fn cuts_off(&self, other: &Self) -> bool {
         let shared = self.path.iter().zip(&other.path).take_while(|(a, b)| a.name == b.name).count();
         self.path[shared - 1].rules.breaks && !self.path[shared..].iter().any(|group| group.may_forgive())
     }
@@ -178,7 +179,9 @@ pub fn job_groups(grading: &Grading, tests: &mut [Test]) -> Vec<v1::CaseGroup> {
             tests[*index].case.group.clone_from(&name);
             tests[*index].case.points = (!grading.scale.has_custom_scores).then_some(points);
         }
-        let causes = all.iter().filter(|other| other.tests.first() < place.tests.last() && other.ends(place));
+        // A group is skipped after a rejection in any group that begins before its end and cuts it off.
+        let causes =
+            all.iter().filter(|other| other.tests.first() < place.tests.last() && other.cuts_off(place));
         let mut depends_on: Vec<_> = causes.map(innermost).filter(|other| *other != name).collect();
         depends_on.drain(..depends_on.len().saturating_sub(MAX_DEPENDENCIES));
         let scoring = if rules.mode(SCORE_MODES) == "min" { GroupScoring::Min } else { GroupScoring::Sum };

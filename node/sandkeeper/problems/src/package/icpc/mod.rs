@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use anyhow::{Result, anyhow, bail, ensure};
 use sandkeeper_cli_base::output::note;
-use sandkeeper_cli_base::parse;
+use sandkeeper_cli_base::parse::{self, ParseError};
 use sandkeeper_client::v1;
 
 use self::contents::{Contents, language};
@@ -27,12 +27,12 @@ use crate::tree::{Tree, base_name, extension};
 pub const DESCRIPTOR: &str = "problem.yaml";
 const DOMJUDGE: &str = "domjudge-problem.ini";
 /// The defaults that the format calls typical. A validator gets less, because a job reserves its memory in addition.
-const MEMORY: u64 = 2 << 30;
+const DEFAULT_MEMORY: u64 = 2 << 30;
 const VALIDATOR_MEMORY: u64 = 1 << 30;
 const VALIDATOR_TIME: Duration = Duration::from_secs(60);
-/// That of problemtools.
+/// The C++ standard with which problemtools compiles.
 const CPP_STANDARD: u8 = 23;
-const OUTPUT: u64 = 8 << 20;
+const MIN_OUTPUT: u64 = 8 << 20;
 const MAX_OUTPUT: u64 = 1 << 30;
 
 pub fn read(tree: &Tree) -> Result<Problem> {
@@ -82,8 +82,9 @@ pub fn read(tree: &Tree) -> Result<Problem> {
     read_tests(&contents, &mut settings, scale, is_legacy, &mut problem)?;
     add_validator_flags(&mut settings, &mut problem)?;
 
+    // Without a declared limit, a solution may print twice the largest answer.
     let answers = problem.tests.iter().filter_map(|test| Some(test.answer.as_ref()?.metadata().ok()?.len()));
-    let enough = answers.max().unwrap_or(0).saturating_mul(2).clamp(OUTPUT, MAX_OUTPUT);
+    let enough = answers.max().unwrap_or(0).saturating_mul(2).clamp(MIN_OUTPUT, MAX_OUTPUT);
     problem.task.max_output = limits.value("output", mebibytes)?.unwrap_or(enough);
     // Only the newer formats count standard error as output.
     problem.task.unlimited_stderr = is_legacy;
@@ -112,7 +113,7 @@ fn read_tests(
     let mut grading = settings.mapping(if settings.has("grading") { "grading" } else { "scoring" })?;
     scale.minimizes = grading.value("objective", one_of("max min"))?.is_some_and(|word| word == "min");
     let has_overrides = legacy::KEYS.into_iter().any(|key| grading.has(key));
-    let overrides = Changes::of_problem(&mut grading)?;
+    let overrides = Changes::from_problem(&mut grading)?;
     grading.finish("show_test_data_groups");
     let data = data::read(contents, &overrides, is_legacy && scale.is_scored)?;
     problem.tests = data.tests;
@@ -204,7 +205,7 @@ fn read_limits(limits: &mut Settings, is_legacy: bool) -> Result<Limits> {
             factor: factor.unwrap_or(if is_legacy { 5.0 } else { 2.0 }),
             resolution: limits.value("time_resolution", seconds)?.unwrap_or(Duration::from_secs(1)),
         }),
-        memory: limits.value("memory", mebibytes)?.or(Some(MEMORY)),
+        memory: limits.value("memory", mebibytes)?.or(Some(DEFAULT_MEMORY)),
         compile_time: limits.value("compilation_time", seconds)?,
         compile_memory: limits.value("compilation_memory", mebibytes)?,
         code: limits.value("code", number)?.map(|kibibytes| (kibibytes * 1024.0) as u64),
@@ -273,16 +274,16 @@ fn read_domjudge(tree: &Tree, has_validator: bool) -> Result<Option<Duration>> {
     }
 }
 
-fn seconds(text: &str) -> Result<Duration, String> {
+fn seconds(text: &str) -> Result<Duration, ParseError> {
     let seconds = text.parse().ok().filter(|seconds| (0.001..=3600.0).contains(seconds));
     seconds
         .map(Duration::from_secs_f64)
-        .ok_or_else(|| format!("expected 0.001 to 3600 seconds, found `{text:.60}`"))
+        .ok_or_else(|| format!("expected 0.001 to 3600 seconds, found `{text:.60}`").into())
 }
 
-fn mebibytes(text: &str) -> Result<u64, String> {
+fn mebibytes(text: &str) -> Result<u64, ParseError> {
     let count = text.parse::<f64>().ok().filter(|count| (1.0..=1e6).contains(count));
     count
         .map(|count| (count * 1024.0 * 1024.0) as u64)
-        .ok_or_else(|| format!("expected a number of MiB, found `{text}`"))
+        .ok_or_else(|| format!("expected a number of MiB, found `{text}`").into())
 }

@@ -5,6 +5,7 @@ use std::rc::Rc;
 
 use anyhow::{Result, anyhow, ensure};
 use sandkeeper_cli_base::document::{self, Node, Value};
+use sandkeeper_cli_base::parse::ParseError;
 
 use crate::package::warnings::warning;
 use crate::tree::Tree;
@@ -32,10 +33,10 @@ impl Settings {
         tree.charge_settings(file, reparsed + documents.iter().map(expanded_size).sum::<usize>())?;
         documents.retain(|node| !matches!(node.value, Value::Null));
         ensure!(documents.len() <= 1, "{file} has several documents; remove the `---` between them");
-        Self::of(file, documents.pop(), "")
+        Self::from_node(file, documents.pop(), "")
     }
 
-    fn of(file: &str, node: Option<Node>, key: &str) -> Result<Self> {
+    fn from_node(file: &str, node: Option<Node>, key: &str) -> Result<Self> {
         let mut settings = Self { file: file.to_owned(), order: Vec::new(), values: HashMap::new() };
         if let Some(node) = node {
             let entries = node.entries().map_err(|error| settings.error(key, error))?.iter();
@@ -65,13 +66,13 @@ impl Settings {
 
     /// A missing mapping is empty.
     pub fn mapping(&mut self, key: &str) -> Result<Self> {
-        Self::of(&self.file, self.values.remove(key), key)
+        Self::from_node(&self.file, self.values.remove(key), key)
     }
 
     pub fn value<T>(
         &mut self,
         key: &str,
-        parse: impl FnOnce(&str) -> Result<T, String>,
+        parse: impl FnOnce(&str) -> Result<T, ParseError>,
     ) -> Result<Option<T>> {
         let value = self.values.remove(key).map(|node| node.parse(parse));
         value.transpose().map_err(|error| self.error(key, error))
@@ -81,7 +82,7 @@ impl Settings {
     pub fn text(&mut self, key: &str) -> Result<Option<String>> {
         self.value(key, |text| {
             let short = (text.len() <= MAX_WORDS_BYTES).then(|| text.to_owned());
-            short.ok_or_else(|| format!("it exceeds the limit of {MAX_WORDS_BYTES} bytes"))
+            short.ok_or_else(|| format!("it exceeds the limit of {MAX_WORDS_BYTES} bytes").into())
         })
     }
 
@@ -89,7 +90,7 @@ impl Settings {
     pub fn list<T>(
         &mut self,
         key: &str,
-        parse: impl Fn(&str) -> Result<T, String>,
+        parse: impl Fn(&str) -> Result<T, ParseError>,
     ) -> Result<Option<Vec<T>>> {
         let Some(node) = self.values.remove(key) else { return Ok(None) };
         let count = match &node.value {
@@ -137,15 +138,17 @@ fn expanded_size(node: &Node) -> usize {
     VALUE_BYTES + content
 }
 
-pub fn number(text: &str) -> Result<f64, String> {
+pub fn number(text: &str) -> Result<f64, ParseError> {
     let number = text.parse().ok().filter(|number: &f64| number.is_finite() && *number >= 0.0);
-    number.ok_or_else(|| format!("expected a number of at least 0, found `{text:.60}`"))
+    number.ok_or_else(|| format!("expected a number of at least 0, found `{text:.60}`").into())
 }
 
 /// Parses one of the words in `known`.
-pub fn one_of(known: &'static str) -> impl Fn(&str) -> Result<String, String> {
+pub fn one_of(known: &'static str) -> impl Fn(&str) -> Result<String, ParseError> {
     move |word| {
         let found = known.split(' ').find(|own| *own == word).map(str::to_owned);
-        found.ok_or_else(|| format!("`{word:.60}` is not supported; use one of {}", known.replace(' ', ", ")))
+        found.ok_or_else(|| {
+            format!("`{word:.60}` is not supported; use one of {}", known.replace(' ', ", ")).into()
+        })
     }
 }

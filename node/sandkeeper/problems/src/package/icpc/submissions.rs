@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use anyhow::{Context as _, Result, ensure};
 use regex::bytes::Regex;
+use sandkeeper_cli_base::parse::ParseError;
 
 use super::contents::{Contents, language};
 use super::settings::{Settings, number};
@@ -13,9 +14,9 @@ use crate::problem::Solution;
 use crate::source::Source;
 use crate::tree::{MAX_SOURCE_BYTES, base_name, parent};
 
-const RULES: &str = "submissions/submissions.yaml";
+const RULES_FILE: &str = "submissions/submissions.yaml";
 /// DOMjudge's list of the verdicts that a solution may get.
-const TAG: &str = "@EXPECTED_RESULTS@:";
+const EXPECTED_RESULTS_TAG: &str = "@EXPECTED_RESULTS@:";
 /// The format has no verdicts for the limits on memory and output.
 const ERROR: Verdicts = CRASH | MEMORY | OUTPUT;
 const ANY: Verdicts = !COMPILE;
@@ -33,7 +34,7 @@ pub fn read(contents: &Contents<'_>, is_lazy: bool) -> Result<Vec<Solution>> {
     let mut solutions = Vec::new();
     // DOMjudge exports entry points in this file.
     let mut exported = contents.settings("submissions.json")?;
-    for directory in tree.children("submissions")?.into_iter().filter(|name| name != RULES) {
+    for directory in tree.children("submissions")?.into_iter().filter(|name| name != RULES_FILE) {
         let is_directory = tree.is_directory(&directory);
         for path in if is_directory { tree.children(&directory)? } else { vec![directory] } {
             ensure!(solutions.len() < MAX_SOLUTIONS, "{path} exceeds the limit of {MAX_SOLUTIONS} solutions");
@@ -53,7 +54,7 @@ pub fn read(contents: &Contents<'_>, is_lazy: bool) -> Result<Vec<Solution>> {
             solutions.push(Solution { expected: expectation(&source, is_lazy), source });
         }
     }
-    let mut patterns = contents.settings(RULES)?;
+    let mut patterns = contents.settings(RULES_FILE)?;
     let mut entries = Vec::new();
     let mut lengths = Vec::new();
     for pattern in patterns.keys() {
@@ -64,7 +65,7 @@ pub fn read(contents: &Contents<'_>, is_lazy: bool) -> Result<Vec<Solution>> {
     }
     ensure!(
         lengths.len() <= MAX_PATTERNS && lengths.iter().sum::<usize>() <= MAX_PATTERN_BYTES,
-        "{RULES} exceeds the limit of {MAX_PATTERNS} patterns with {} KiB in all",
+        "{RULES_FILE} exceeds the limit of {MAX_PATTERNS} patterns with {} KiB in all",
         MAX_PATTERN_BYTES >> 10
     );
     for (pattern, entry) in entries {
@@ -85,7 +86,7 @@ fn expectation(source: &Source, is_lazy: bool) -> Expectation {
             (_, "partially_accepted") => (0, ANY),
             (_, "rejected") => (0, ANY & !PASSED),
             (_, "brute_force") => (0, TIME | ERROR),
-            _ => return of_domjudge(directory),
+            _ => return domjudge_expectation(directory),
         },
     };
     Expectation {
@@ -99,13 +100,13 @@ fn expectation(source: &Source, is_lazy: bool) -> Expectation {
 fn tagged(source: &Source) -> Option<Expectation> {
     source.files.iter().find_map(|file| {
         let text = String::from_utf8_lossy(&file.content);
-        let list = text.split_once(TAG)?.1.lines().next()?;
-        Some(of_domjudge(list.trim_end_matches(['*', '/', ' ']).trim()))
+        let list = text.split_once(EXPECTED_RESULTS_TAG)?.1.lines().next()?;
+        Some(domjudge_expectation(list.trim_end_matches(['*', '/', ' ']).trim()))
     })
 }
 
 /// `list` has DOMjudge's names of verdicts. With any other word, nothing is expected.
-fn of_domjudge(list: &str) -> Expectation {
+fn domjudge_expectation(list: &str) -> Expectation {
     let label = format!("{:.100}", list.to_lowercase());
     let verdicts = label.split(',').try_fold(0, |all, name| {
         let verdicts = match name.trim().replace('_', "-").as_str() {
@@ -154,7 +155,7 @@ fn apply(pattern: &str, mut entry: Settings, solutions: &mut [Solution]) -> Resu
     let mut matched =
         solutions.iter_mut().filter(|own| matcher.is_match(own.source.name.as_bytes())).peekable();
     if matched.peek().is_none() {
-        warning(&format!("{RULES}: {pattern} matches no solution"));
+        warning(&format!("{RULES_FILE}: {pattern} matches no solution"));
     }
     for Solution { source, expected } in matched {
         source.language = code.as_deref().map(language).or(source.language.take());
@@ -173,7 +174,7 @@ fn apply(pattern: &str, mut entry: Settings, solutions: &mut [Solution]) -> Resu
         expected.rules.extend(scoped.iter().cloned());
         ensure!(
             expected.rules.len() <= MAX_RULES,
-            "{RULES}: {} exceeds the limit of {MAX_RULES} rules",
+            "{RULES_FILE}: {} exceeds the limit of {MAX_RULES} rules",
             source.name
         );
     }
@@ -202,7 +203,7 @@ impl Demands {
             "WA" => Ok(WRONG),
             "TLE" => Ok(TIME),
             "RTE" => Ok(ERROR),
-            _ => Err(format!("expected AC, WA, TLE or RTE, found `{name}`")),
+            _ => Err(ParseError::from(format!("expected AC, WA, TLE or RTE, found `{name}`"))),
         };
         let union = |list: Vec<Verdicts>| list.into_iter().fold(0, |all, one| all | one);
         Ok(Self {
@@ -235,7 +236,7 @@ fn glob(pattern: &str) -> Result<Regex> {
     let body = parts.collect::<String>().replace(r"\{", "(").replace(r"\}", ")");
     Regex::new(&format!("(?-u)^({body})(/|$)"))
         .ok()
-        .with_context(|| format!("{RULES}: {pattern} is not a valid pattern"))
+        .with_context(|| format!("{RULES_FILE}: {pattern} is not a valid pattern"))
 }
 
 #[cfg(test)]
