@@ -92,58 +92,58 @@ fn dispatch(Cli { globals, command }: Cli) -> Result<(), CliError> {
     }
     match command {
         Command::Context(args) => contexts::run(args, &globals),
-        Command::Login(args) => run_briefly(login::run(args, globals)),
-        Command::Version(args) => run_briefly(version::run(&args, globals)),
+        Command::Login(args) => run_on_this_thread(login::run(args, globals)),
+        Command::Version(args) => run_on_this_thread(version::run(&args, globals)),
         Command::Completion(args) => completion::run(&args, Cli::command()),
         Command::Man(args) => man::run(&args, cli::command()),
         Command::Server(args) => {
             let threads = sandkeeper_control::worker_threads();
             let runtime = runtime_builder().worker_threads(threads).build()?;
-            let ended = runtime.block_on(server::run(args, &globals));
+            let result = runtime.block_on(server::run(args, &globals));
             // Do not wait for blocking tasks: a call on a hung disk never returns.
             runtime.shutdown_background();
-            ended
+            result
         }
         Command::Agent(args) => {
             let prepared = agent::prepare(args, &globals)?;
-            let runtime = threaded()?;
-            let ended = runtime.block_on(prepared);
+            let runtime = multi_thread_runtime()?;
+            let result = runtime.block_on(prepared);
             // Do not wait for blocking tasks, such as removing a large directory or a stalled DNS lookup.
             runtime.shutdown_background();
-            ended
+            result
         }
         Command::Gateway(args) => {
-            let runtime = threaded()?;
-            let ended = runtime.block_on(gateway::run(args, globals));
+            let runtime = multi_thread_runtime()?;
+            let result = runtime.block_on(gateway::run(args, globals));
             // Do not wait for blocking tasks, such as a stalled DNS lookup.
             runtime.shutdown_background();
-            ended
+            result
         }
         Command::Setup(args) => {
-            let runtime = threaded()?;
-            let ended = runtime.block_on(setup::run(args)).map_err(agent::name_settings::<setup::SetupArgs>);
+            let runtime = multi_thread_runtime()?;
+            let result = runtime.block_on(setup::run(args)).map_err(agent::name_settings::<setup::SetupArgs>);
             // Do not wait for blocking tasks, such as a stalled DNS lookup.
             runtime.shutdown_background();
-            ended
+            result
         }
         Command::Dev(args) => {
-            let runtime = threaded()?;
-            let ended = runtime.block_on(dev::run(args)).map_err(agent::name_settings::<dev::DevArgs>);
+            let runtime = multi_thread_runtime()?;
+            let result = runtime.block_on(dev::run(args)).map_err(agent::name_settings::<dev::DevArgs>);
             // Do not wait for blocking tasks: a write to a stalled reader never returns.
             runtime.shutdown_background();
-            ended
+            result
         }
-        Command::Bench(args) => threaded()?.block_on(bench::run(args, globals)),
-        Command::Inspect(args) => threaded()?.block_on(inspect::run(&args, &globals)),
+        Command::Bench(args) => multi_thread_runtime()?.block_on(bench::run(args, globals)),
+        Command::Inspect(args) => multi_thread_runtime()?.block_on(inspect::run(&args, &globals)),
         Command::Doctor(args) => {
             let globals = globals.with_context()?;
-            let runtime = threaded()?;
-            let ended = runtime.block_on(Box::pin(crate::cmd::doctor::run(args, globals)));
+            let runtime = multi_thread_runtime()?;
+            let result = runtime.block_on(Box::pin(crate::cmd::doctor::run(args, globals)));
             // Do not wait for a check that has timed out.
             runtime.shutdown_background();
-            ended
+            result
         }
-        Command::Tls(args) => threaded()?.block_on(tls::run(args, globals)),
+        Command::Tls(args) => multi_thread_runtime()?.block_on(tls::run(args, globals)),
         command => {
             let globals = globals.with_context()?;
             let name = globals.context_name.clone();
@@ -154,7 +154,8 @@ fn dispatch(Cli { globals, command }: Cli) -> Result<(), CliError> {
 
 /// Reports an error that the context `name` may have caused. The usual advice names only flags and variables.
 fn explain_context(name: Option<String>, error: CliError) -> CliError {
-    let (Some(name), CliError::Client(cause)) = (name, &error) else { return error };
+    let Some(name) = name else { return error };
+    let CliError::Client(cause) = &error else { return error };
     let is_setting = matches!(cause, ClientError::Unreachable(_) | ClientError::Config(_));
     if !is_setting && cause.code() != Some(Code::Unauthenticated) {
         return error;
@@ -167,18 +168,18 @@ fn explain_context(name: Option<String>, error: CliError) -> CliError {
 }
 
 /// Runs a subcommand that builds its own client.
-fn run_briefly(work: impl Future<Output = Result<(), CliError>>) -> Result<(), CliError> {
+fn run_on_this_thread(work: impl Future<Output = Result<(), CliError>>) -> Result<(), CliError> {
     let runtime = Builder::new_current_thread().enable_all().build()?;
-    let ended = runtime.block_on(Box::pin(work));
+    let result = runtime.block_on(Box::pin(work));
     // Do not wait for blocking tasks, such as a read of the terminal or a stalled DNS lookup.
     runtime.shutdown_background();
-    ended
+    result
 }
 
 /// Runs a subcommand that talks to a cluster.
 fn run_client_command(globals: Globals, command: Command) -> Result<(), CliError> {
     let runtime = Builder::new_current_thread().enable_all().build()?;
-    let ended = runtime.block_on(async {
+    let result = runtime.block_on(async {
         let context = Context::new(globals)?;
         // These need no default namespace, or leave it to the server.
         if !matches!(
@@ -275,16 +276,17 @@ fn run_client_command(globals: Globals, command: Command) -> Result<(), CliError
                 | Command::Bench(_) => unreachable!("dispatched before"),
             }
         };
-        let ended = tokio::select! {
-            ended = Box::pin(work) => Ok(ended),
+        let result = tokio::select! {
+            result = Box::pin(work) => Ok(result),
             kind = fatal.received() => Err(kind),
         };
+        // A signal kills the process only after its tasks in sandboxes are closed.
         context.client.close_tasks().await;
-        ended.unwrap_or_else(|kind| Ok(Fatal::die(kind)?))
+        result.unwrap_or_else(|kind| Ok(Fatal::die(kind)?))
     });
     // Do not wait for blocking tasks: a write to a stalled reader never returns.
     runtime.shutdown_background();
-    ended
+    result
 }
 
 /// The signals for which a command that runs tasks has no handler of its own.
@@ -298,6 +300,6 @@ fn uncaught_signals(command: &Command) -> &'static [SignalKind] {
     }
 }
 
-fn threaded() -> Result<Runtime, CliError> {
+fn multi_thread_runtime() -> Result<Runtime, CliError> {
     Ok(runtime_builder().build()?)
 }

@@ -17,7 +17,7 @@ const QUOTES: &str = "put a value that contains special characters in double quo
 /// Reads the flags that set labels. Each is one literal `KEY=VALUE`.
 pub fn to_set(flag: &str, texts: &[String]) -> Result<BTreeMap<String, String>, CliError> {
     let read = |text: &String| {
-        let (key, value) = parse::pair(text).map_err(|why| invalid(flag, text, &why))?;
+        let (key, value) = parse::pair(text).map_err(|why| invalid(flag, text, &why.to_string()))?;
         if pairs(text).is_ok_and(|pairs| pairs.len() > 1) {
             note(format!(
                 "warning: this sets the one label `{key}` to `{value}`; for several labels, repeat {flag}"
@@ -56,7 +56,8 @@ pub fn to_require(flag: &str, texts: &[String]) -> Result<BTreeMap<String, Strin
 fn unique(flag: &str, pairs: Vec<Pair>) -> Result<BTreeMap<String, String>, CliError> {
     let mut labels = BTreeMap::new();
     for (key, value) in pairs {
-        if let Some(other) = labels.insert(key.clone(), value.clone()).filter(|other| *other != value) {
+        let replaced = labels.insert(key.clone(), value.clone());
+        if let Some(other) = replaced.filter(|other| *other != value) {
             let text = format!("{flag} gives `{key}` two values, `{other}` and `{value}`; keep one of them");
             return Err(CliError::Usage(text));
         }
@@ -127,7 +128,7 @@ pub struct Readings {
 
 impl Readings {
     /// Reads flags that must all match.
-    pub fn of(texts: &[String]) -> Self {
+    pub fn new(texts: &[String]) -> Self {
         let literal =
             |text: &str| parse::pair(text).map(|(key, value)| Term { key, test: Test::Equals(value) });
         let terms = |text: &String| match (text.parse::<Selector>(), literal(text)) {
@@ -210,7 +211,7 @@ mod tests {
             ("a in (1", None, None),
             ("url=x?a=1,b", Some(r#"url="x?a=1,b""#), None),
         ] {
-            let readings = Readings::of(&[text.to_owned()]);
+            let readings = Readings::new(&[text.to_owned()]);
             let found = [readings.selector.ok(), readings.literal].map(|one| one.map(|one| one.to_string()));
             assert_eq!(found.each_ref().map(Option::as_deref), [selector, literal], "{text}");
         }

@@ -14,7 +14,7 @@ mod labels;
 #[cfg(test)]
 mod manual;
 mod preview_origins;
-mod public_ports;
+mod previews;
 #[cfg(test)]
 mod reference;
 mod terminal;

@@ -7,6 +7,7 @@ use sandkeeper_cli_base::context::Context;
 use sandkeeper_cli_base::error::CliError;
 use sandkeeper_cli_base::{human, output};
 use sandkeeper_client::{Code, v1};
+use sandkeeper_system::unix_time;
 use uuid::Uuid;
 
 /// A sandbox, by its name (in `--namespace`) or by its id.
@@ -122,17 +123,17 @@ pub fn row(sandbox: &v1::Sandbox) -> String {
 
 /// A table of sandboxes.
 pub fn rows(sandboxes: &[v1::Sandbox], with_namespace: bool) -> String {
-    let now = human::now_nanos();
+    let now = unix_time::now_nanos();
     let mut header = vec!["NAME", "PHASE", "AGENT", "GEN", "ENDPOINTS", "AGE", "SANDBOX ID"];
     if with_namespace {
         header.insert(0, "NAMESPACE");
     }
-    let some_end = sandboxes.iter().any(|sandbox| sandbox.expire_time != 0);
-    if some_end {
+    let any_expires = sandboxes.iter().any(|sandbox| sandbox.expire_time != 0);
+    if any_expires {
         header.push("EXPIRES");
     }
-    let some_warm = sandboxes.iter().any(|sandbox| sandbox.warm || sandbox.golden);
-    if some_warm {
+    let any_warm = sandboxes.iter().any(|sandbox| sandbox.warm || sandbox.golden);
+    if any_warm {
         header.push("WARM POOL");
     }
     let row = |sandbox: &v1::Sandbox| {
@@ -148,12 +149,12 @@ pub fn rows(sandboxes: &[v1::Sandbox], with_namespace: bool) -> String {
         if with_namespace {
             row.insert(0, sandbox.namespace.clone());
         }
-        if some_end {
+        if any_expires {
             row.push(human::until(sandbox.expire_time, now));
         }
         if sandbox.golden {
             row.push(format!("{} (golden)", sandbox.template));
-        } else if some_warm {
+        } else if any_warm {
             row.push(human::or_none(if sandbox.warm { &sandbox.template } else { "" }));
         }
         row

@@ -8,18 +8,19 @@ use sandkeeper_proto::v1;
 use super::keys;
 
 /// The messages whose fields have flags of their own. Any other message is replaced as a whole.
-const MERGED: [&str; 5] = ["Resources", "Probe", "OwnedVolume", "IdlePolicy", "SandboxOptions"];
+const MERGED_MESSAGES: [&str; 5] = ["Resources", "Probe", "OwnedVolume", "IdlePolicy", "SandboxOptions"];
 /// The fields without which their message would be invalid, or would mean something else than the default.
-const ESSENTIAL: [&str; 5] =
+const ESSENTIAL_FIELDS: [&str; 5] =
     ["egress.allow", "idle.timeout", "readiness.command.command", "readiness.http", "readiness.tcp.port"];
 /// The options that are invalid without `on_expiry`.
-const OF_EXPIRY: [&str; 3] = ["options.paused_retention", "options.resume_ttl", "options.auto_resume"];
+const EXPIRY_OPTIONS: [&str; 3] = ["options.paused_retention", "options.resume_ttl", "options.auto_resume"];
 
 /// Replaces the fields of `base` that are set in `given`. Maps are merged.
 pub fn overlay(
     mut base: v1::CreateSandboxRequest,
     given: &v1::CreateSandboxRequest,
 ) -> anyhow::Result<v1::CreateSandboxRequest> {
+    // Arguments belong to their command, and host ports to their ports, so they go with what is replaced.
     if !given.command.is_empty() {
         base.args.clear();
     }
@@ -35,7 +36,9 @@ fn merge(base: &mut DynamicMessage, given: &DynamicMessage) {
     for (field, value) in given.fields() {
         match (base.get_field_mut(&field), value) {
             (Wire::Map(base), Wire::Map(given)) => base.extend(given.clone()),
-            (Wire::Message(base), Wire::Message(given)) if MERGED.contains(&given.descriptor().name()) => {
+            (Wire::Message(base), Wire::Message(given))
+                if MERGED_MESSAGES.contains(&given.descriptor().name()) =>
+            {
                 merge(base, given);
             }
             (base, given) => *base = given.clone(),
@@ -46,14 +49,15 @@ fn merge(base: &mut DynamicMessage, given: &DynamicMessage) {
 /// Clears what the key of a sandbox file sets. Returns the path of the cleared field.
 pub fn unset(create: &mut v1::CreateSandboxRequest, key: &str) -> anyhow::Result<String> {
     let mut message = dynamic(create)?;
-    let (mut path, _) = keys::resolve(&message.descriptor(), &Key { line: 0, text: key.into() })
-        .map_err(|error| anyhow::anyhow!(error.message))?;
-    if ESSENTIAL.contains(&path.as_str()) {
+    let keys::Field { mut path, .. } =
+        keys::resolve(&message.descriptor(), &Key { line: 0, text: key.into() })
+            .map_err(|error| anyhow::anyhow!(error.message))?;
+    if ESSENTIAL_FIELDS.contains(&path.as_str()) {
         path.truncate(path.find('.').unwrap_or(path.len()));
     }
     clear(&mut message, &path);
     if path == "options.on_expiry" {
-        for option in OF_EXPIRY {
+        for option in EXPIRY_OPTIONS {
             clear(&mut message, option);
         }
     }

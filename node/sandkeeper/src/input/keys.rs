@@ -2,24 +2,25 @@
 
 use prost_reflect::MessageDescriptor;
 use sandkeeper_cli_base::document::{Error, Key, Node, Value};
-use sandkeeper_cli_base::parse;
+use sandkeeper_cli_base::parse::{self, ParseError};
 use sandkeeper_cli_base::suggest::{did_you_mean, nearest};
 use sandkeeper_egress_rules::HeaderRule;
+use sandkeeper_proto::v1;
+use sandkeeper_vocabulary::labels::{self, PREVIEW_HOST, PREVIEW_ORIGINS, PUBLIC_PORTS};
+use sandkeeper_vocabulary::previews::PreviewOptions;
 
 use super::scalars::{boolean, integer};
-use crate::{preview_origins, public_ports};
+use crate::{preview_origins, previews};
 
 /// Rewrites a value from the form of a flag to the form of its field.
 type Convert = fn(&Node) -> Result<Node, Error>;
-/// A key, the path of the field that it sets, and the conversion of its value if it needs one.
+/// A key, the path of the field or the reserved label that it sets, and the conversion of its value if it needs one.
 type Alias = (&'static str, &'static str, Option<Convert>);
 
 /// What a viewer gets in place of a header's value.
 const HIDDEN_VALUE: &str = "***";
-/// One entry of a map.
-const PUBLIC_PORTS: &str = "labels.sandkeeper/public-ports";
-const PREVIEW_ORIGINS: &str = "labels.sandkeeper/preview-origins";
-const OF_CREATE: &[Alias] = &[
+
+const CREATE_ALIASES: &[Alias] = &[
     ("agent_label", "agent_selector", None),
     ("agent_labels", "agent_selector", None),
     ("cpu", "resources.cpu_millis", Some(cpu)),
@@ -42,7 +43,7 @@ const OF_CREATE: &[Alias] = &[
     ("pool", "pool_ref", None),
     ("port", "exposed_ports", None),
     ("ports", "exposed_ports", None),
-    ("preview_host", "labels.sandkeeper/preview-host", Some(preview_host)),
+    ("preview_host", PREVIEW_HOST, Some(preview_host)),
     ("preview_origin", PREVIEW_ORIGINS, Some(origin_list)),
     ("preview_origins", PREVIEW_ORIGINS, Some(origin_list)),
     ("public_port", PUBLIC_PORTS, Some(port_list)),
@@ -59,34 +60,44 @@ const OF_CREATE: &[Alias] = &[
     ("secret_env", "secret_envs", None),
     ("volume", "volumes", None),
 ];
-const OF_RESOURCES: &[Alias] = &[("cpu", "cpu_millis", Some(cpu)), ("memory", "memory_bytes", Some(size))];
-const OF_OPTIONS: &[Alias] = &[
+const RESOURCES_ALIASES: &[Alias] =
+    &[("cpu", "cpu_millis", Some(cpu)), ("memory", "memory_bytes", Some(size))];
+const OPTIONS_ALIASES: &[Alias] = &[
     ("egress_deny", "egress_deny", Some(destinations)),
     ("egress_headers", "egress_headers", Some(headers)),
 ];
-const OF_OWNED_VOLUME: &[Alias] = &[("size", "size_bytes", Some(size))];
+const OWNED_VOLUME_ALIASES: &[Alias] = &[("size", "size_bytes", Some(size))];
 
-/// The path of the field that `key` sets in `message`, and the conversion for its value.
-pub fn resolve(message: &MessageDescriptor, key: &Key) -> Result<(String, Option<Convert>), Error> {
+/// The field that a key sets.
+pub struct Field {
+    /// Such as `resources.cpu_millis`. The last part may be the key of a map's entry.
+    pub path: String,
+    pub convert: Option<Convert>,
+}
+
+/// The field that `key` sets in `message`.
+pub fn resolve(message: &MessageDescriptor, key: &Key) -> Result<Field, Error> {
     let name = snake_case(&key.text);
     let aliases = match message.name() {
-        "CreateSandboxRequest" => OF_CREATE,
-        "Resources" => OF_RESOURCES,
-        "SandboxOptions" => OF_OPTIONS,
-        "OwnedVolume" => OF_OWNED_VOLUME,
+        "CreateSandboxRequest" => CREATE_ALIASES,
+        "Resources" => RESOURCES_ALIASES,
+        "SandboxOptions" => OPTIONS_ALIASES,
+        "OwnedVolume" => OWNED_VOLUME_ALIASES,
         _ => &[],
     };
     if let Some((_, path, convert)) = aliases.iter().find(|(alias, ..)| *alias == name) {
-        return Ok(((*path).to_owned(), *convert));
+        let path =
+            if path.starts_with(labels::PREFIX) { format!("labels.{path}") } else { (*path).to_owned() };
+        return Ok(Field { path, convert: *convert });
     }
     if message.get_field_by_name(&name).is_some() {
-        return Ok((name, None));
+        return Ok(Field { path: name, convert: None });
     }
     // An option is also a key of the sandbox itself, as its flag is.
     let options = message.get_field_by_name("options").map(|options| options.kind());
     if options.is_some_and(|kind| kind.as_message().is_some_and(|all| all.get_field_by_name(&name).is_some()))
     {
-        return Ok((format!("options.{name}"), None));
+        return Ok(Field { path: format!("options.{name}"), convert: None });
     }
     let fields: Vec<_> = message.fields().collect();
     let fields = || fields.iter().map(prost_reflect::FieldDescriptor::name);
@@ -149,17 +160,25 @@ fn items(node: &Node) -> &[Node] {
 }
 
 fn port_list(node: &Node) -> Result<Node, Error> {
-    let ports = items(node).iter().map(|item| item.parse(public_ports::port));
-    Ok(text(node, &public_ports::value(&ports.collect::<Result<Vec<_>, _>>()?)))
+    let ports = items(node).iter().map(|item| item.parse(previews::public_port));
+    let options = PreviewOptions { public_ports: ports.collect::<Result<_, _>>()?, ..Default::default() };
+    Ok(label_value(node, &options, PUBLIC_PORTS))
 }
 
 fn preview_host(node: &Node) -> Result<Node, Error> {
-    Ok(text(node, &node.parse(preview_origins::host)?))
+    let options = PreviewOptions { host: Some(node.parse(preview_origins::host)?), ..Default::default() };
+    Ok(label_value(node, &options, PREVIEW_HOST))
 }
 
 fn origin_list(node: &Node) -> Result<Node, Error> {
     let origins = items(node).iter().map(|item| item.parse(preview_origins::origin));
-    Ok(text(node, &preview_origins::value(&origins.collect::<Result<Vec<_>, _>>()?)))
+    let options = PreviewOptions { origins: origins.collect::<Result<_, _>>()?, ..Default::default() };
+    Ok(label_value(node, &options, PREVIEW_ORIGINS))
+}
+
+/// The value of one label of `options`. An empty list sets the label to an empty text.
+fn label_value(at: &Node, options: &PreviewOptions, label: &str) -> Node {
+    text(at, options.to_labels().get(label).map_or("", String::as_str))
 }
 
 /// As in the flags, commas also separate destinations.
@@ -174,9 +193,9 @@ fn destinations(node: &Node) -> Result<Node, Error> {
 }
 
 fn headers(node: &Node) -> Result<Node, Error> {
-    let rule = |text: &str| match text.parse::<HeaderRule>()? {
+    let rule = |text: &str| match text.parse::<HeaderRule>().map_err(ParseError::new)? {
         rule if rule.value == HIDDEN_VALUE => {
-            Err(format!("the value of {} was hidden from a viewer; fill it in", rule.name))
+            Err(format!("the value of {} was hidden from a viewer; fill it in", rule.name).into())
         }
         rule => Ok(rule.to_string()),
     };
@@ -201,7 +220,7 @@ fn shell_command(node: &Node) -> Result<Node, Error> {
 }
 
 fn http_check(node: &Node) -> Result<Node, Error> {
-    let (port, path) = node.parse(parse::port_and_path)?;
+    let v1::HttpCheck { port, path } = node.parse(parse::http_check)?;
     Ok(mapping(node, [("port", port.to_string()), ("path", path)]))
 }
 

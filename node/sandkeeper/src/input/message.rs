@@ -37,7 +37,7 @@ struct Filler {
 impl Filler {
     fn fill(&mut self, message: &mut DynamicMessage, node: &Node) -> Result<(), Error> {
         for (key, value) in node.entries()? {
-            let (path, convert) = keys::resolve(&message.descriptor(), key)?;
+            let keys::Field { path, convert } = keys::resolve(&message.descriptor(), key)?;
             let result = match (&value.value, convert) {
                 // In YAML, `home:` looks like a request for a home.
                 (Value::Null, _) if matches!(path.as_str(), "home" | "disk") => {
@@ -142,7 +142,8 @@ impl Filler {
     /// Records that `key` sets the field `name` of the current submessage.
     fn claim(&mut self, name: &str, key: &Key) -> Result<(), Error> {
         let path = self.path.iter().map(String::as_str).chain([name]).collect::<Vec<_>>().join(".");
-        let Some(first) = self.set_by.insert(path.clone(), key.clone()) else { return Ok(()) };
+        let earlier = self.set_by.insert(path.clone(), key.clone());
+        let Some(first) = earlier else { return Ok(()) };
         let place = if first.line == key.line { String::new() } else { format!(" on line {}", first.line) };
         Err(Error::new(
             key.line,
@@ -175,7 +176,7 @@ fn push(message: &mut DynamicMessage, list: &FieldDescriptor, item: &Node) -> Re
         }
         (Kind::Message(inner), _) => Wire::Message(read(inner, item)?),
         (_, Ok(text)) if list.name() == "exposed_ports" && text.contains(':') => {
-            let (host_port, port) = item.parse(parse::published_port)?;
+            let parse::PublishedPort { host_port, port } = item.parse(parse::published_port)?;
             if let Some(host_port) = host_port {
                 let host_ports = field(message, "host_ports", item)?;
                 insert_once(message, &host_ports, Wire::I32(port), Wire::I32(host_port), item.line)?;
@@ -229,8 +230,12 @@ fn insert_once(
     line: usize,
 ) -> Result<(), Error> {
     let entries = message.get_field_mut(map).as_map_mut();
-    match entries.zip(key.into_map_key()).map(|(entries, key)| entries.insert(key, value)) {
-        Some(None) => Ok(()),
-        _ => Err(Error::new(line, format!("this key occurs twice in {}; remove one", map.name()))),
+    if let Some(entries) = entries
+        && let Some(key) = key.into_map_key()
+        && !entries.contains_key(&key)
+    {
+        entries.insert(key, value);
+        return Ok(());
     }
+    Err(Error::new(line, format!("this key occurs twice in {}; remove one", map.name())))
 }

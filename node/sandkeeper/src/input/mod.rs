@@ -72,16 +72,18 @@ fn sandboxes(documents: &[Node]) -> Result<Vec<Node>, Error> {
 fn entry(node: &Node) -> Result<Entry, Error> {
     let (mut create, warnings) = match printed::specification(node)? {
         Some(specification) => {
-            let create = message::create(&specification)?;
+            let mut create = message::create(&specification)?;
             printed::check_environment(node, &create)?;
-            printed::with_owned_volumes(create)
+            let warnings = printed::move_owned_volumes(&mut create);
+            (create, warnings)
         }
         None => (message::create(node)?, Vec::new()),
     };
     if create.template.contains('/') && create.template_namespace.is_empty() {
-        let split = sandkeeper_cli_base::parse::template(&create.template)
-            .map_err(|why| node.error(format!("template: {why}")));
-        (create.template_namespace, create.template) = split?;
+        let template = sandkeeper_cli_base::parse::template(&create.template)
+            .map_err(|why| node.error(format!("template: {why}")))?;
+        create.template_namespace = template.namespace;
+        create.template = template.name;
     }
     Ok(Entry { line: node.line, create, warnings })
 }

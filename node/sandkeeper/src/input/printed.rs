@@ -17,7 +17,7 @@ const RESPONSES: [&str; 3] = [
 ];
 /// The fields that describe the original create call. A batch allows neither a request ID nor the mode STRONG, and a
 /// printed sandbox already has everything that it got from its template.
-const OF_THE_CALL: [&str; 4] = ["request_id", "mode", "template", "no_memory_snapshot"];
+const CALL_FIELDS: [&str; 4] = ["request_id", "mode", "template", "no_memory_snapshot"];
 
 /// The sandbox or the list of sandboxes in a response. Any other node is its own content.
 pub fn content(node: &Node) -> Result<&Node, Error> {
@@ -56,7 +56,7 @@ pub fn specification(node: &Node) -> Result<Option<Node>, Error> {
         let is_status =
             sandbox.get_field_by_name(&name).is_some() && request.get_field_by_name(&name).is_none();
         let never_expires = name == "expire_time" && value.text().is_ok_and(|time| time == "0");
-        !(is_status || never_expires || OF_THE_CALL.contains(&name.as_str()))
+        !(is_status || never_expires || CALL_FIELDS.contains(&name.as_str()))
     };
     Ok(Some(Node { line: node.line, value: Value::Map(entries.iter().filter(keep).cloned().collect()) }))
 }
@@ -88,7 +88,7 @@ pub fn check_environment(printed: &Node, create: &v1::CreateSandboxRequest) -> R
 
 /// Moves the home and the disk from the printed list of volumes to their own fields. Returns a warning for each whose
 /// size is unknown.
-pub fn with_owned_volumes(mut create: v1::CreateSandboxRequest) -> (v1::CreateSandboxRequest, Vec<String>) {
+pub fn move_owned_volumes(create: &mut v1::CreateSandboxRequest) -> Vec<String> {
     let mut warnings = Vec::new();
     for mount in std::mem::take(&mut create.volumes) {
         let (key, owned) = match mount.kind() {
@@ -109,5 +109,5 @@ pub fn with_owned_volumes(mut create: v1::CreateSandboxRequest) -> (v1::CreateSa
             ));
         }
     }
-    (create, warnings)
+    warnings
 }

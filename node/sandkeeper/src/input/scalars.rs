@@ -2,7 +2,7 @@
 
 use prost_reflect::{DynamicMessage, EnumDescriptor, FieldDescriptor, Kind, Value};
 use sandkeeper_cli_base::document::{Error, Node};
-use sandkeeper_cli_base::parse;
+use sandkeeper_cli_base::parse::{self, ParseError};
 use sandkeeper_cli_base::suggest::nearest;
 
 /// The full name of the message that a file writes as a scalar.
@@ -45,11 +45,11 @@ fn number<T: TryFrom<i128>>(field: &FieldDescriptor, node: &Node) -> Result<T, E
             (None, Some("millis")) if text.ends_with('m') => parse::cpu(text)?.into(),
             (None, Some("seconds")) => match parse::duration(text)? {
                 duration if duration.subsec_nanos() == 0 => duration.as_secs().into(),
-                _ => return Err(format!("`{text}` is not a whole number of seconds")),
+                _ => return Err(format!("`{text}` is not a whole number of seconds").into()),
             },
-            (None, _) => return Err(format!("`{text}` is not a whole number")),
+            (None, _) => return Err(format!("`{text}` is not a whole number").into()),
         };
-        T::try_from(number).map_err(|_| format!("`{text}` is out of range"))
+        T::try_from(number).map_err(|_| format!("`{text}` is out of range").into())
     })
 }
 
@@ -66,12 +66,13 @@ pub fn integer(text: &str) -> Option<i128> {
 }
 
 /// A duration in the form of protobuf's JSON or of the flags.
-fn duration(text: &str) -> Result<prost_types::Duration, String> {
-    text.parse().or_else(|_| parse::duration(text)?.try_into().map_err(|_| format!("`{text}` is too long")))
+fn duration(text: &str) -> Result<prost_types::Duration, ParseError> {
+    text.parse()
+        .or_else(|_| parse::duration(text)?.try_into().map_err(|_| format!("`{text}` is too long").into()))
 }
 
 /// Accepts `FAILURE_POLICY_AUTO_RECREATE`, `AUTO_RECREATE`, `auto-recreate` and the value's number.
-fn enum_value(values: &EnumDescriptor, text: &str) -> Result<i32, String> {
+fn enum_value(values: &EnumDescriptor, text: &str) -> Result<i32, ParseError> {
     let fold = |name: &str| name.to_ascii_lowercase().replace('_', "-");
     let zero = fold(values.default_value().name());
     let prefix = zero.strip_suffix("unspecified").unwrap_or_default();
@@ -83,6 +84,6 @@ fn enum_value(values: &EnumDescriptor, text: &str) -> Result<i32, String> {
             values.values().filter(|value| value.number() != 0).map(|value| short(value.name())).collect();
         let hint =
             nearest(&typed, valid.iter().map(String::as_str)).map(|name| format!("; did you mean `{name}`?"));
-        format!("`{text}` is not one of {}{}", valid.join(", "), hint.unwrap_or_default())
+        format!("`{text}` is not one of {}{}", valid.join(", "), hint.unwrap_or_default()).into()
     })
 }

@@ -70,8 +70,11 @@ pub fn run(args: ContextArgs, globals: &Globals) -> Result<(), CliError> {
     let result = match args.command {
         ContextCommand::List => None,
         ContextCommand::Use { name } => Some(Contexts::change(|contexts| {
+            // This fails for an unknown name.
             contexts.get(&name)?;
-            Ok(format!("The current context is {}.", contexts.current.insert(name)))
+            let message = format!("The current context is {name}.");
+            contexts.current = Some(name);
+            Ok(message)
         })?),
         ContextCommand::Unset => Some(Contexts::change(|contexts| {
             contexts.current = None;

@@ -6,7 +6,7 @@ use std::io::{self, IsTerminal};
 use anyhow::ensure;
 use clap::Args;
 use reqwest::Url;
-use sandkeeper_cli_base::blocking::blocking;
+use sandkeeper_cli_base::blocking::blocking_or_fail;
 use sandkeeper_cli_base::context::{Context, Globals};
 use sandkeeper_cli_base::contexts::{Contexts, Saved};
 use sandkeeper_cli_base::credentials::is_token;
@@ -46,7 +46,9 @@ pub struct LoginArgs {
 /// Saves the context once the cluster has accepted its credentials.
 pub async fn run(args: LoginArgs, mut globals: Globals) -> Result<(), CliError> {
     let output = Output::new(globals.output);
-    let known = blocking(Contexts::load).await?;
+    let known = blocking_or_fail(Contexts::load).await?;
+    // With new servers, neither SANDKEEPER_CONTEXT nor the current context supplies the name, because they may
+    // describe another cluster.
     let selected =
         globals.context_name.take().filter(|_| globals.context_is_flag || globals.servers.is_empty());
     let chosen = args.name.or(selected);
@@ -60,14 +62,14 @@ pub async fn run(args: LoginArgs, mut globals: Globals) -> Result<(), CliError> 
     }
     globals.credentials.load_token()?;
     globals.credentials.load_ca()?;
-    let me = match identify(&globals).await {
+    let identity = match identify(&globals).await {
         Err(CliError::Client(error)) if may_ask && needs_token(&error) => {
             let question = format!("Token for {}", globals.servers().join(","));
             let typed = Interrupt::listen()?.unless(prompt::ask(&question, "--token-file")).await?;
             globals.credentials.set_token(typed);
             identify(&globals).await?
         }
-        me => me?,
+        identity => identity?,
     };
     let saved = Saved {
         servers: globals.servers(),
@@ -75,13 +77,16 @@ pub async fn run(args: LoginArgs, mut globals: Globals) -> Result<(), CliError> 
         namespace: globals.namespace.filter(|namespace| !namespace.is_empty()),
         ..globals.credentials.into_saved()?
     };
-    let result =
-        format!("Logged in to {} {}. The current context is {name}.", saved.servers.join(","), who(&me));
-    blocking(move || Contexts::change(|contexts| save(contexts, name, saved, is_chosen))).await?;
+    let result = format!(
+        "Logged in to {} {}. The current context is {name}.",
+        saved.servers.join(","),
+        describe_identity(&identity)
+    );
+    blocking_or_fail(move || Contexts::change(|contexts| save(contexts, name, saved, is_chosen))).await?;
     if env::var_os("SANDKEEPER_SERVERS").is_some() {
         warning("commands use no context while SANDKEEPER_SERVERS is set");
     }
-    output.response(&me, |_| result)
+    output.response(&identity, |_| result)
 }
 
 /// Parses the name of a new context.
@@ -106,11 +111,11 @@ fn needs_token(error: &ClientError) -> bool {
     error.code() == Some(Code::Unauthenticated) && !error.known_reason().is_tls_mismatch()
 }
 
-fn who(me: &v1::WhoAmIResponse) -> String {
-    if me.credential == "none" {
+fn describe_identity(identity: &v1::WhoAmIResponse) -> String {
+    if identity.credential == "none" {
         "without credentials".to_owned()
     } else {
-        format!("as {} ({})", me.name, roles::role(me.role()))
+        format!("as {} ({})", identity.name, roles::role(identity.role()))
     }
 }
 

@@ -11,6 +11,7 @@ use sandkeeper_cli_base::output::{self, note};
 use sandkeeper_cli_base::{human, roles, text_file};
 use sandkeeper_client::{Code, Reason, v1};
 use sandkeeper_control::ssh_key::{SshKeyId, check_format, id_of_fingerprint, parse};
+use sandkeeper_system::unix_time;
 
 use super::ssh_signature;
 
@@ -90,10 +91,10 @@ pub async fn run(args: SshKeyArgs, context: &Context) -> Result<(), CliError> {
             };
             let request =
                 v1::ListSshKeysRequest { namespace, read: Some(context.read()), ..Default::default() };
-            let answer = context.client.list_ssh_keys(request).await?;
-            context
-                .output
-                .response(&answer, |answer| if answer.keys.is_empty() { empty } else { rows(&answer.keys) })
+            let response = context.client.list_ssh_keys(request).await?;
+            context.output.response(&response, |response| {
+                if response.keys.is_empty() { empty } else { rows(&response.keys) }
+            })
         }
         SshKeyCommand::Remove { key, request_id } => remove(key, request_id, context).await,
     }
@@ -120,9 +121,9 @@ async fn add(file: PathBuf, boxes_of: &str, context: &Context) -> Result<(), Cli
         let request =
             v1::AddSshKeyRequest { namespace, public_key, signature, boxes_of: boxes_of.to_owned() };
         match context.client.add_ssh_key(request).await {
-            Ok(answer) => {
-                added.header = answer.header;
-                added.keys.extend(answer.key);
+            Ok(response) => {
+                added.header = response.header;
+                added.keys.extend(response.key);
             }
             Err(error) => {
                 failure = Some(error);
@@ -179,6 +180,7 @@ async fn remove(key: String, request_id: Option<String>, context: &Context) -> R
     let ids = ids_of(key).await?;
     let mut failure = None;
     for id in &ids {
+        // Each removal is a request of its own, and needs its own ID.
         let request_id = match &request_id {
             Some(chosen) if ids.len() > 1 => format!("{chosen}-{id}"),
             chosen => chosen.clone().unwrap_or_default(),
@@ -189,11 +191,12 @@ async fn remove(key: String, request_id: Option<String>, context: &Context) -> R
             .remove_ssh_key(v1::RemoveSshKeyRequest { request_id, namespace, id: id.to_string() })
             .await
         {
-            Ok(answer) => context.output.item(&answer, |_| format!("removed SSH key {id}"))?,
+            Ok(response) => context.output.item(&response, |_| format!("removed SSH key {id}"))?,
             Err(error) if error.is(Reason::SshKeyNotFound) => {
-                if let Some(earlier) = failure.replace(error) {
+                if let Some(earlier) = &failure {
                     note(format!("error: {earlier}"));
                 }
+                failure = Some(error);
             }
             Err(error) => return Err(error.into()),
         }
@@ -234,7 +237,7 @@ fn keys_in(text: &str, name: &str) -> anyhow::Result<Vec<(SshKeyId, String)>> {
 }
 
 fn rows(keys: &[v1::SshKey]) -> String {
-    let now = human::now_nanos();
+    let now = unix_time::now_nanos();
     let row = |key: &v1::SshKey| {
         vec![
             key.id.clone(),

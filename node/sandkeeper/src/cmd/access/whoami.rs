@@ -5,6 +5,7 @@ use sandkeeper_cli_base::context::Context;
 use sandkeeper_cli_base::error::CliError;
 use sandkeeper_cli_base::{human, output, roles};
 use sandkeeper_client::v1;
+use sandkeeper_system::unix_time;
 
 /// Show the name, role and namespace that the cluster sees in your credentials
 #[derive(Args, Debug)]
@@ -33,7 +34,7 @@ fn describe(me: &v1::WhoAmIResponse) -> String {
         ("role", roles::role(me.role())),
         ("namespace", human::or_none(&me.namespace)),
         ("grants", roles::grants(me.grants())),
-        ("expires", human::until(me.expire_time, human::now_nanos())),
+        ("expires", human::until(me.expire_time, unix_time::now_nanos())),
         cluster,
     ])
 }

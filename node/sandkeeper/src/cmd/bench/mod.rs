@@ -80,7 +80,7 @@ pub struct BenchArgs {
 struct Subject<'a> {
     target: Target,
     /// The cluster's processes, if the benchmark started them.
-    own: Option<&'a mut dev::Cluster>,
+    local: Option<&'a mut dev::Cluster>,
     rows: Vec<Row>,
     /// The leaders that were killed.
     killed: Vec<String>,
@@ -120,7 +120,7 @@ async fn measure_local(
         let servers = cluster.layout().nodes.iter().map(|node| node.api.to_string()).collect();
         // The caller's own credentials belong to another cluster.
         let credentials =
-            cluster.credentials().map(|(ca, token)| Credentials::of_token(ca, token.to_owned()));
+            cluster.credentials().map(|(ca, token)| Credentials::from_token(ca, token.to_owned()));
         let globals = Globals { servers, credentials: credentials.unwrap_or_default(), ..globals.clone() };
         subjects.push(Subject::new(args, globals, Some(cluster)).await?);
     }
@@ -162,26 +162,25 @@ impl<'a> Subject<'a> {
     async fn new(
         args: &BenchArgs,
         globals: Globals,
-        own: Option<&'a mut dev::Cluster>,
+        local: Option<&'a mut dev::Cluster>,
     ) -> Result<Self, CliError> {
         let context = Context::new(globals)?;
         context.identify().await?;
         let target = Target::new(clients(args, &context)?, context.namespace());
         let target = if args.plain_calls { target.with_plain_calls().map_err(failure)? } else { target };
         target.check().await.map_err(failure)?;
-        Ok(Self { target, own, rows: Vec::new(), killed: Vec::new() })
+        Ok(Self { target, local, rows: Vec::new(), killed: Vec::new() })
     }
 
     async fn round(&mut self, args: &BenchArgs, work: Work, callers: u16) -> Result<Found, CliError> {
         let load = Load { callers, duration: args.duration, rate: args.rate };
         let running = Box::pin(work.run(&self.target, load, args.batch));
-        match self.own.as_deref_mut() {
+        match self.local.as_deref_mut() {
             None => running.await.map_err(failure),
             Some(cluster) if args.failover => {
-                let (found, leader) =
-                    local_cluster::with_failover(cluster, running, args.duration / 2).await?;
-                self.killed.push(leader);
-                Ok(found)
+                let failover = local_cluster::with_failover(cluster, running, args.duration / 2).await?;
+                self.killed.push(failover.killed_leader);
+                Ok(failover.found)
             }
             Some(cluster) => local_cluster::metered(cluster, running).await,
         }
@@ -197,11 +196,12 @@ impl<'a> Subject<'a> {
 
 /// Enough clients for the highest concurrency. Each prefers a different server.
 fn clients(args: &BenchArgs, context: &Context) -> Result<Vec<Client>, CliError> {
-    let most = args.concurrency.iter().copied().max().unwrap_or(1);
+    let max_callers = args.concurrency.iter().copied().max().unwrap_or(1);
     let servers: Vec<String> = context.client.servers().map(str::to_owned).collect();
-    let connections = connections(most, servers.len());
+    let connections = connections(max_callers, servers.len());
     let rotated = |by: usize| {
-        let (mut servers, by) = (servers.clone(), by % servers.len().max(1));
+        let by = by % servers.len().max(1);
+        let mut servers = servers.clone();
         servers.rotate_left(by);
         context.client_of(servers)
     };

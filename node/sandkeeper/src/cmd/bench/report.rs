@@ -68,9 +68,9 @@ fn tables(rows: &[Summary]) -> Result<(), CliError> {
 /// The throughput and latency table.
 fn table(rows: &[Summary]) -> String {
     let header = ["WORK", "CALLERS", "/S", "SLOWEST-QUICKEST", "P50 MS", "P99", "P99.9", "MAX", "ERRORS"];
-    let lines = rows.iter().map(|told| {
-        let errors = [told.errors.values().sum::<u64>().to_string()];
-        name(told).chain(told.figures()).chain(errors).collect()
+    let lines = rows.iter().map(|summary| {
+        let errors = [summary.errors.values().sum::<u64>().to_string()];
+        name(summary).chain(summary.figures()).chain(errors).collect()
     });
     output::table(&header, lines)
 }
@@ -78,13 +78,14 @@ fn table(rows: &[Summary]) -> String {
 /// The resource usage table, or `None` if the cluster is not local.
 fn costs(rows: &[Summary]) -> Option<String> {
     let header = ["WORK", "CALLERS", "PROCESS", "CPU µS EACH", "DISK BYTES EACH", "MEMORY MIB"];
-    let lines =
-        rows.iter().flat_map(|told| told.costs.iter().map(|cost| name(told).chain(cost.figures()).collect()));
-    rows.iter().any(|told| !told.costs.is_empty()).then(|| output::table(&header, lines))
+    let lines = rows
+        .iter()
+        .flat_map(|summary| summary.costs.iter().map(|cost| name(summary).chain(cost.figures()).collect()));
+    rows.iter().any(|summary| !summary.costs.is_empty()).then(|| output::table(&header, lines))
 }
 
-fn name(told: &Summary) -> impl Iterator<Item = String> {
-    [told.work.clone(), told.concurrency.to_string()].into_iter()
+fn name(summary: &Summary) -> impl Iterator<Item = String> {
+    [summary.work.clone(), summary.concurrency.to_string()].into_iter()
 }
 
 #[cfg(test)]

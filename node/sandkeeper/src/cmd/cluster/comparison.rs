@@ -9,8 +9,8 @@ use crate::cmd::nodes::problem::{Kind, Problem};
 pub struct Digests {
     /// Digests can only be compared at one revision.
     pub revision: u64,
-    /// The history digest and the state digest.
-    pub digests: (String, String),
+    pub history: String,
+    pub state: String,
 }
 
 /// The result of a comparison.
@@ -25,7 +25,7 @@ pub enum Verdict {
     /// No majority responded, so the responses may not reflect the cluster's state.
     Minority,
     /// No node responded.
-    NoneAnswered,
+    NoResponse,
 }
 
 /// All nodes, compared.
@@ -48,17 +48,19 @@ impl Comparison {
         for (name, digests) in nodes {
             count += 1;
             match digests {
-                Some(found) => drop(at_revision.entry(found.revision).or_default().insert(found.digests)),
+                Some(Digests { revision, history, state }) => {
+                    at_revision.entry(revision).or_default().insert((history, state));
+                }
                 None => silent.push(name),
             }
         }
         silent.sort();
-        let answered = count - silent.len();
+        let responded = count - silent.len();
         let verdict = if at_revision.values().any(|digests| digests.len() > 1) {
             Verdict::Different
-        } else if answered == 0 {
-            Verdict::NoneAnswered
-        } else if answered <= count / 2 {
+        } else if responded == 0 {
+            Verdict::NoResponse
+        } else if responded <= count / 2 {
             Verdict::Minority
         } else if at_revision.len() > 1 {
             Verdict::DifferentRevisions
@@ -76,17 +78,17 @@ impl Comparison {
             Verdict::Different => {
                 (Kind::Diverged, "the nodes' digests differ; see docs/operate/troubleshooting.md.")
             }
-            Verdict::Minority | Verdict::NoneAnswered => {
+            Verdict::Minority | Verdict::NoResponse => {
                 (Kind::Inconclusive, "the comparison is inconclusive, because no majority sent digests.")
             }
         };
-        Some(Problem::of_cluster(kind, message))
+        Some(Problem::for_cluster(kind, message))
     }
 
     /// The result as a sentence.
     pub fn sentence(&self) -> String {
         let Self { verdict, nodes, silent, revision } = self;
-        let answered = nodes - silent.len();
+        let responded = nodes - silent.len();
         let but = match silent.as_slice() {
             [] => String::new(),
             silent => format!("; {} did not respond", silent.join(" and ")),
@@ -97,7 +99,7 @@ impl Comparison {
                 format!("Identical: {nodes} nodes have the same digests at revision {revision}.")
             }
             Verdict::Identical => {
-                format!("Identical among {answered} of {nodes} nodes, at revision {revision}{but}.")
+                format!("Identical among {responded} of {nodes} nodes, at revision {revision}{but}.")
             }
             Verdict::Different => {
                 format!("NOT IDENTICAL: nodes at the same revision have different digests{but}.")
@@ -107,9 +109,9 @@ impl Comparison {
                  `sandkeeper cluster verify` to compare them at one revision."
             ),
             Verdict::Minority => format!(
-                "Inconclusive: only {answered} of {nodes} nodes responded, which is not a majority{but}."
+                "Inconclusive: only {responded} of {nodes} nodes responded, which is not a majority{but}."
             ),
-            Verdict::NoneAnswered => "No node responded.".to_owned(),
+            Verdict::NoResponse => "No node responded.".to_owned(),
         }
     }
 }
@@ -119,8 +121,10 @@ mod tests {
     use super::*;
 
     fn node(name: &str, revision: u64, digest: &str) -> (String, Option<Digests>) {
-        let digests = (format!("h{digest}"), format!("s{digest}"));
-        (name.to_owned(), Some(Digests { revision, digests }))
+        (
+            name.to_owned(),
+            Some(Digests { revision, history: format!("h{digest}"), state: format!("s{digest}") }),
+        )
     }
 
     fn silent(name: &str) -> (String, Option<Digests>) {
@@ -138,7 +142,7 @@ mod tests {
         assert_eq!(verdict(&[node("a", 7, "1"), silent("b"), silent("c")]), Verdict::Minority);
         assert_eq!(verdict(&[node("a", 7, "1"), silent("b")]), Verdict::Minority, "half is no majority");
         assert_eq!(verdict(&[node("a", 7, "1"), node("b", 7, "2"), silent("c")]), Verdict::Different);
-        assert_eq!(verdict(&[silent("a")]), Verdict::NoneAnswered);
+        assert_eq!(verdict(&[silent("a")]), Verdict::NoResponse);
     }
 
     #[test]

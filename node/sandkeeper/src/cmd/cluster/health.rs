@@ -8,7 +8,7 @@ use sandkeeper_cli_base::human;
 use sandkeeper_client::{Client, v1};
 
 use crate::cmd::nodes::problem::{Kind, Problem};
-use crate::cmd::nodes::{self, NodeResponse, Responder, Survey};
+use crate::cmd::nodes::{self, NodeError, NodeResponse, Responder, Survey};
 
 /// One node's status.
 pub type Status = NodeResponse<v1::GetStatusResponse>;
@@ -32,7 +32,9 @@ impl Health {
         // The reads may have waited for an election, which the first statuses do not show.
         let latest = nodes::ask(&reached, timeout, async |client: &Client| client.status().await).await;
         for (node, newer) in reached.iter_mut().zip(latest) {
-            if let (Ok(node), Ok(status)) = (&mut node.result, newer.result) {
+            if let Ok(node) = &mut node.result
+                && let Ok(status) = newer.result
+            {
                 node.status = status;
             }
         }
@@ -46,7 +48,7 @@ impl Health {
                 health.nodes.len(),
                 human::duration(timeout)
             );
-            health.problems.insert(0, Problem::of_cluster(Kind::NoQuorum, message));
+            health.problems.insert(0, Problem::for_cluster(Kind::NoQuorum, message));
         }
         health.problems.append(&mut problems);
         health.problems.sort_by_key(|problem| problem.kind);
@@ -64,13 +66,13 @@ impl Health {
         if !has_quorum {
             let message =
                 format!("no node in --servers could reach a majority within {}.", human::duration(timeout));
-            problems.insert(0, Problem::of_cluster(Kind::NoQuorum, message));
+            problems.insert(0, Problem::for_cluster(Kind::NoQuorum, message));
         }
         Self { nodes: statuses(nodes), has_quorum, leader: leader.unwrap_or_default(), problems }
     }
 
     /// `reads` has the outcome of each node's linearizable read.
-    fn judge(mut nodes: Vec<Status>, reads: &[Result<(), String>]) -> Self {
+    fn judge(mut nodes: Vec<Status>, reads: &[Result<(), NodeError>]) -> Self {
         let has_quorum = reads.iter().any(Result::is_ok);
         let confirmed = nodes.iter().zip(reads).filter(|(_, read)| read.is_ok());
         let confirmed = confirmed.flat_map(|(node, _)| &node.result).filter(|it| !it.leader.is_empty());
@@ -85,7 +87,7 @@ impl Health {
                 && has_quorum
             {
                 let message = format!("{name} is cut off from the majority or lags behind it: {why}.");
-                problems.push(Problem::of_node(Kind::NotReady, name, message));
+                problems.push(Problem::for_node(Kind::NotReady, name, message));
             }
             problems.extend(low_disk(name, status));
         }
@@ -126,7 +128,7 @@ fn low_disk(name: &str, status: &v1::GetStatusResponse) -> Option<Problem> {
             human::bytes(status.disk_free_bytes),
             human::bytes(status.disk_low_water_bytes)
         );
-        Problem::of_node(Kind::DiskLow, name, message)
+        Problem::for_node(Kind::DiskLow, name, message)
     })
 }
 
@@ -154,7 +156,7 @@ mod tests {
             node("n2", "leader", "n2", 4),
             node("n3", "follower", "n2", 4),
         ];
-        let health = Health::judge(nodes, &[Err("timeout".to_owned()), Ok(()), Ok(())]);
+        let health = Health::judge(nodes, &[Err(NodeError("timeout".to_owned())), Ok(()), Ok(())]);
         assert_eq!((health.has_quorum, health.leader.as_str()), (true, "n2"));
         assert_eq!(claims(&health), [("no-quorum", ""), ("leader", "n2"), ("follower", "n2")]);
         let problems: Vec<_> = health.problems.iter().map(|it| (it.kind, it.node.as_str())).collect();
@@ -164,7 +166,10 @@ mod tests {
     #[test]
     fn agreement_on_a_leader_does_not_prove_a_quorum() {
         let nodes = vec![node("n1", "leader", "n1", 3), node("n2", "follower", "n1", 3)];
-        let health = Health::judge(nodes, &[Err("timeout".to_owned()), Err("timeout".to_owned())]);
+        let health = Health::judge(
+            nodes,
+            &[Err(NodeError("timeout".to_owned())), Err(NodeError("timeout".to_owned()))],
+        );
         assert_eq!((health.has_quorum, health.leader.as_str()), (false, ""));
         assert_eq!(claims(&health), [("no-quorum", ""), ("follower", "")]);
     }

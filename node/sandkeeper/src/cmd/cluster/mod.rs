@@ -140,30 +140,30 @@ pub async fn run(args: ClusterArgs, context: &Context) -> Result<(), CliError> {
         ClusterCommand::Status => status::run(context).await,
         ClusterCommand::Verify => verify::run(context).await,
         ClusterCommand::Members => {
-            let answer = context.client.list_members(context.read()).await?;
-            output.response(&answer, |answer| members::rows(&answer.members))
+            let response = context.client.list_members(context.read()).await?;
+            output.response(&response, |response| members::rows(&response.members))
         }
         ClusterCommand::Add { peer_address } => {
             let client = context.client_with_deadline(MEMBERSHIP_DEADLINE);
             let what = format!("waiting for {peer_address} to catch up");
-            let answer = with_progress(&what, client.add_member(peer_address)).await?;
-            output.response(&answer, |answer| members::rows(&answer.members))
+            let response = with_progress(&what, client.add_member(peer_address)).await?;
+            output.response(&response, |response| members::rows(&response.members))
         }
         ClusterCommand::Remove { member } => {
             let client = context.client_with_deadline(MEMBERSHIP_DEADLINE);
-            let answer = with_progress("changing the membership", client.remove_member(member)).await?;
-            output.response(&answer, |answer| members::rows(&answer.members))
+            let response = with_progress("changing the membership", client.remove_member(member)).await?;
+            output.response(&response, |response| members::rows(&response.members))
         }
         ClusterCommand::TransferLeader { to } => {
-            let answer = context.client.transfer_leadership(to).await?;
-            output.response(&answer, |answer| format!("{} is the leader", answer.leader))
+            let response = context.client.transfer_leadership(to).await?;
+            output.response(&response, |response| format!("{} is the leader", response.leader))
         }
         ClusterCommand::Snapshot => {
             let client = context.client_with_deadline(SNAPSHOT_DEADLINE);
-            let answer = with_progress("waiting for the snapshot", client.trigger_snapshot()).await?;
-            output.response(&answer, |answer| {
-                let taken = format!("took a snapshot up to log index {}", answer.snapshot_index);
-                if answer.node.is_empty() { taken } else { format!("{} {taken}", answer.node) }
+            let response = with_progress("waiting for the snapshot", client.trigger_snapshot()).await?;
+            output.response(&response, |response| {
+                let taken = format!("took a snapshot up to log index {}", response.snapshot_index);
+                if response.node.is_empty() { taken } else { format!("{} {taken}", response.node) }
             })
         }
         ClusterCommand::Backup { file } => {

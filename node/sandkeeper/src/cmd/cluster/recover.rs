@@ -11,6 +11,7 @@ use sandkeeper_cli_base::interrupt::Interrupt;
 use sandkeeper_cli_base::output::{self, Output, note, with_progress};
 use sandkeeper_cli_base::{human, parse};
 use sandkeeper_control::recover::{self, RecoverError, Recovered, Recovery, Survivor};
+use sandkeeper_system::unix_time;
 use serde::Serialize;
 use tokio::task::spawn_blocking;
 use tokio_util::sync::CancellationToken;
@@ -88,6 +89,7 @@ pub(super) async fn run(args: RecoverArgs, output: Output) -> Result<(), CliErro
             "cannot ask for confirmation, because standard input is not a terminal; pass --yes or --dry-run";
         return Err(CliError::Usage(why.to_owned()));
     }
+    // An interrupted recovery was confirmed already, so it is finished without asking.
     let resume = move |cancel: &CancellationToken| recover::resume(&data_dir, cancel);
     let recovered = if let Some(recovered) = step(&reading, &mut interrupt, resume).await? {
         note("finished a recovery that was interrupted");
@@ -99,7 +101,7 @@ pub(super) async fn run(args: RecoverArgs, output: Output) -> Result<(), CliErro
         if !args.yes {
             interrupt.unless(confirm(recovery.survivor())).await?;
         }
-        let commit = move |cancel: &CancellationToken| recovery.commit(human::now_nanos(), cancel);
+        let commit = move |cancel: &CancellationToken| recovery.commit(unix_time::now_nanos(), cancel);
         step("writing the new cluster", &mut interrupt, commit).await?
     };
     show(&args, &recovered.survivor, Some(&recovered), output)
@@ -133,8 +135,8 @@ async fn confirm(survivor: &Survivor) -> Result<(), Error> {
         what_may_be_missing(survivor),
         survivor.name
     ));
-    let answer = try_blocking(|| io::stdin().lines().next().transpose()).await??;
-    if answer.is_some_and(|answer| answer.trim() == survivor.name) {
+    let typed = try_blocking(|| io::stdin().lines().next().transpose()).await??;
+    if typed.is_some_and(|typed| typed.trim() == survivor.name) {
         Ok(())
     } else {
         Err(anyhow!("not confirmed; nothing was changed"))
@@ -191,7 +193,7 @@ fn rows(survivor: &Survivor) -> Vec<(&'static str, String)> {
         ("last index", survivor.last_index.to_string()),
         ("undecided entries", survivor.not_known_committed.to_string()),
         ("revision", survivor.revision.to_string()),
-        ("last event", human::moment_and_age(survivor.last_event_nanos, human::now_nanos())),
+        ("last event", human::moment_and_age(survivor.last_event_nanos, unix_time::now_nanos())),
         ("sandboxes", survivor.sandboxes.to_string()),
         ("agents", survivor.agents.to_string()),
         ("volumes", survivor.volumes.to_string()),

@@ -52,11 +52,11 @@ pub async fn secure(
         listed.map(|listed| listed.keys.len()).ok()
     };
     let before = ssh_keys().await.unwrap_or(0);
-    let answer = context.client.secure_cluster(v1::SecureClusterRequest { keep_tokens, force }).await?;
+    let response = context.client.secure_cluster(v1::SecureClusterRequest { keep_tokens, force }).await?;
     if before > 0 && ssh_keys().await.is_some_and(|after| after < before) {
         note(format!("SSH keys removed: {before}. Add those that you trust with `sandkeeper ssh-key add`."));
     }
-    context.output.response(&answer, |answer| match answer.revoked_tokens.as_slice() {
+    context.output.response(&response, |response| match response.revoked_tokens.as_slice() {
         [] => "The cluster is secured.".to_owned(),
         names => format!("The cluster is secured. Revoked tokens: {}", names.join(", ")),
     })
@@ -88,7 +88,7 @@ pub fn warnings(nodes: &[Status], now: i64) -> Vec<Problem> {
                  you run `sandkeeper cluster secure`.",
                 status.unauthenticated_agents.join(", ")
             );
-            warnings.push(Problem::of_node(Kind::AgentsWithoutCertificate, name, message));
+            warnings.push(Problem::for_node(Kind::AgentsWithoutCertificate, name, message));
         }
     }
     if !exposed.is_empty() {
@@ -97,7 +97,7 @@ pub fn warnings(nodes: &[Status], now: i64) -> Vec<Problem> {
              agent. See `sandkeeper cluster secure --help`.",
             exposed.join(", ")
         );
-        warnings.push(Problem::of_cluster(Kind::Exposed, message));
+        warnings.push(Problem::for_cluster(Kind::Exposed, message));
     }
     if keys.len() > 1 {
         let group = |(key, names): (&str, Vec<&str>)| {
@@ -108,7 +108,7 @@ pub fn warnings(nodes: &[Status], now: i64) -> Vec<Problem> {
              node the same secrets.key.",
             keys.into_iter().map(group).collect::<Vec<_>>().join("; ")
         );
-        warnings.push(Problem::of_cluster(Kind::SecretsKeysDiffer, message));
+        warnings.push(Problem::for_cluster(Kind::SecretsKeysDiffer, message));
     }
     warnings
 }
@@ -121,7 +121,7 @@ fn expiry(name: &str, expire_time: i64, now: i64) -> Option<Problem> {
         Err(_) => format!("expired at {}", human::moment(expire_time)),
     };
     let message = format!("the certificate of {name} {when}. Replace tls.crt and tls.key in its --tls-dir.");
-    Some(Problem::of_node(Kind::CertificateExpiring, name, message))
+    Some(Problem::for_node(Kind::CertificateExpiring, name, message))
 }
 
 #[cfg(test)]

@@ -7,6 +7,7 @@ use sandkeeper_cli_base::context::Context;
 use sandkeeper_cli_base::error::{CliError, UNAVAILABLE};
 use sandkeeper_cli_base::{human, output};
 use sandkeeper_client::v1;
+use sandkeeper_system::unix_time;
 use serde::Serialize;
 
 use super::backup::schedule;
@@ -36,7 +37,7 @@ pub async fn run(context: &Context) -> Result<(), CliError> {
     let is_reduced = survey.is_reduced();
     let Health { nodes, has_quorum, leader, problems } =
         if is_reduced { Health::check_reduced(survey).await } else { Health::check(survey).await };
-    let now = human::now_nanos();
+    let now = unix_time::now_nanos();
     let warnings = [
         security::warnings(&nodes, now),
         schedule::warnings(&nodes),
@@ -60,6 +61,7 @@ pub async fn run(context: &Context) -> Result<(), CliError> {
             nodes: nodes::shown(&nodes)?,
         })?;
     }
+    // A degraded cluster still works, so only a lost quorum changes the exit code.
     if problems.iter().any(|problem| problem.kind == Kind::NoQuorum) {
         return Err(CliError::Exit(UNAVAILABLE));
     }
@@ -67,25 +69,25 @@ pub async fn run(context: &Context) -> Result<(), CliError> {
 }
 
 /// Each node's clock skew, as measured by the leader.
-pub fn skews(answers: &[Status]) -> BTreeMap<&str, f64> {
-    members_of_leader(answers)
+pub fn skews(responses: &[Status]) -> BTreeMap<&str, f64> {
+    members_of_leader(responses)
         .filter_map(|member| Some((member.name.as_str(), member.clock_skew_seconds?)))
         .collect()
 }
 
 /// The members, as the leader sees them.
-fn members_of_leader(answers: &[Status]) -> impl Iterator<Item = &v1::Member> {
-    let statuses = answers.iter().filter_map(|answer| answer.result.as_ref().ok());
+fn members_of_leader(responses: &[Status]) -> impl Iterator<Item = &v1::Member> {
+    let statuses = responses.iter().filter_map(|response| response.result.as_ref().ok());
     // A deposed leader may not have noticed yet, so trust the highest term.
     let newest = statuses.filter(|status| status.state == "leader").max_by_key(|status| status.term);
     newest.into_iter().flat_map(|status| &status.members)
 }
 
 /// The first node's warning about its delay. Both ends of a long link have one.
-pub fn delay_warning(answers: &[Status]) -> Option<Problem> {
-    answers.iter().find_map(|answer| {
-        let warning = Some(&answer.result.as_ref().ok()?.delay_warning).filter(|text| !text.is_empty())?;
-        Some(Problem::of_node(Kind::Distant, &answer.name, format!("from {}, {warning}", answer.name)))
+pub fn delay_warning(responses: &[Status]) -> Option<Problem> {
+    responses.iter().find_map(|response| {
+        let warning = Some(&response.result.as_ref().ok()?.delay_warning).filter(|text| !text.is_empty())?;
+        Some(Problem::for_node(Kind::Distant, &response.name, format!("from {}, {warning}", response.name)))
     })
 }
 
@@ -100,26 +102,28 @@ fn role(status: &v1::GetStatusResponse) -> &'static str {
 }
 
 /// The round trip from the leader to a node.
-fn delay(answers: &[Status], name: &str) -> String {
+fn delay(responses: &[Status], name: &str) -> String {
     let seconds =
-        members_of_leader(answers).find(|member| member.name == name).and_then(|it| it.round_trip_seconds);
+        members_of_leader(responses).find(|member| member.name == name).and_then(|it| it.round_trip_seconds);
     seconds.map_or_else(|| human::NONE.to_owned(), |seconds| format!("{:.1}ms", seconds * 1e3))
 }
 
 /// What a caller that is limited to a namespace may see.
-fn reduced_rows(answers: &[Status]) -> String {
-    let row = |answer: &Status| match &answer.result {
-        Ok(status) => vec![answer.server.clone(), status.version.clone(), security::mode(status).to_owned()],
-        Err(error) => vec![answer.server.clone(), format!("unreachable: {error}")],
+fn reduced_rows(responses: &[Status]) -> String {
+    let row = |response: &Status| match &response.result {
+        Ok(status) => {
+            vec![response.server.clone(), status.version.clone(), security::mode(status).to_owned()]
+        }
+        Err(error) => vec![response.server.clone(), format!("unreachable: {error}")],
     };
-    output::table(&["ADDRESS", "VERSION", "SECURITY"], answers.iter().map(row))
+    output::table(&["ADDRESS", "VERSION", "SECURITY"], responses.iter().map(row))
 }
 
-fn status_rows(answers: &[Status]) -> String {
-    let skews = skews(answers);
-    let row = |answer: &Status| {
-        let mut row = vec![answer.name.clone(), answer.server.clone()];
-        match &answer.result {
+fn status_rows(responses: &[Status]) -> String {
+    let skews = skews(responses);
+    let row = |response: &Status| {
+        let mut row = vec![response.name.clone(), response.server.clone()];
+        match &response.result {
             Ok(status) => row.extend([
                 status.state.clone(),
                 human::or_none(&status.leader),
@@ -129,13 +133,13 @@ fn status_rows(answers: &[Status]) -> String {
                 status.snapshot_index.to_string(),
                 status.agents_connected.to_string(),
                 skews
-                    .get(answer.name.as_str())
+                    .get(response.name.as_str())
                     .map_or_else(|| human::NONE.to_owned(), |skew| human::skew(*skew)),
                 human::duration(Duration::from_secs(status.uptime_seconds)),
                 status.version.clone(),
                 security::mode(status).to_owned(),
                 role(status).to_owned(),
-                delay(answers, &answer.name),
+                delay(responses, &response.name),
             ]),
             Err(error) => row.push(format!("unreachable: {error}")),
         }
@@ -145,29 +149,30 @@ fn status_rows(answers: &[Status]) -> String {
         "NODE", "ADDRESS", "STATE", "LEADER", "TERM", "REVISION", "APPLIED", "SNAPSHOT", "AGENTS", "CLOCK",
         "UPTIME", "VERSION", "SECURITY", "ROLE", "DELAY",
     ];
-    let table = output::table(&header, answers.iter().map(row));
-    let fetching = answers.iter().filter_map(|answer| {
-        let missing = answer.result.as_ref().ok()?.history_missing_entries;
+    let table = output::table(&header, responses.iter().map(row));
+    let fetching = responses.iter().filter_map(|response| {
+        let missing = response.result.as_ref().ok()?.history_missing_entries;
         (missing > 0).then(|| {
             format!(
                 "{} is fetching older history from its peers: {missing} log entries are missing.",
-                answer.name
+                response.name
             )
         })
     });
-    std::iter::once(table).chain(fetching).chain(pending_upgrade(answers)).collect::<Vec<_>>().join("\n")
+    std::iter::once(table).chain(fetching).chain(pending_upgrade(responses)).collect::<Vec<_>>().join("\n")
 }
 
 /// A note about an unfinished upgrade.
-pub fn pending_upgrade(answers: &[Status]) -> Option<String> {
-    let statuses = || answers.iter().filter_map(|answer| Some((&answer.name, answer.result.as_ref().ok()?)));
+pub fn pending_upgrade(responses: &[Status]) -> Option<String> {
+    let statuses =
+        || responses.iter().filter_map(|response| Some((&response.name, response.result.as_ref().ok()?)));
     let current =
         statuses().map(|(_, status)| status.cluster_version).max().filter(|version| *version > 0)?;
     let newest = statuses().map(|(_, status)| status.reads_cluster_version).max()?;
     let old = statuses().filter(|(_, status)| status.reads_cluster_version <= current);
     let old: Vec<_> = old.map(|(name, _)| name.as_str()).collect();
-    let silent = answers.iter().filter(|answer| answer.result.is_err());
-    let silent: Vec<_> = silent.map(|answer| answer.name.as_str()).collect();
+    let silent = responses.iter().filter(|response| response.result.is_err());
+    let silent: Vec<_> = silent.map(|response| response.name.as_str()).collect();
     let what = match (old.as_slice(), silent.as_slice()) {
         _ if newest <= current => return None,
         // The leader raises the version within seconds.
@@ -231,7 +236,7 @@ mod tests {
             non_voter: name == "n3",
             ..v1::Member::default()
         };
-        let answer = |name: &str, state: &str, term, members| Status {
+        let response = |name: &str, state: &str, term, members| Status {
             server: format!("{name}:7600"),
             name: name.to_owned(),
             result: Ok(v1::GetStatusResponse {
@@ -246,17 +251,17 @@ mod tests {
                 ..v1::GetStatusResponse::default()
             }),
         };
-        let answers = [
-            answer("n1", "leader", 3, vec![member("n1", Some(7.0)), member("n2", Some(8.0))]),
-            answer(
+        let responses = [
+            response("n1", "leader", 3, vec![member("n1", Some(7.0)), member("n2", Some(8.0))]),
+            response(
                 "n2",
                 "leader",
                 4,
                 vec![member("n1", Some(-3_600.0)), member("n2", Some(0.0002)), member("n3", None)],
             ),
-            answer("n3", "learner", 4, vec![member("n3", None)]),
+            response("n3", "learner", 4, vec![member("n3", None)]),
         ];
-        insta::assert_snapshot!(status_rows(&answers), @r"
+        insta::assert_snapshot!(status_rows(&responses), @r"
         NODE   ADDRESS   STATE     LEADER   TERM   REVISION   APPLIED   SNAPSHOT   AGENTS   CLOCK    UPTIME   VERSION   SECURITY   ROLE        DELAY
         n1     n1:7600   leader    n2       3      0          0         0          0        -1h      0ms      0.1.0     open       voter       12.3ms
         n2     n2:7600   leader    n2       4      0          0         0          0        +200µs   0ms      0.1.0     open       voter       -

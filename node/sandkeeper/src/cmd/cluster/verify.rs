@@ -35,7 +35,7 @@ pub async fn run(context: &Context) -> Result<(), CliError> {
     let comparison = comparison(&response);
     let failed = response.nodes.iter().filter(|node| !node.error.is_empty()).map(|node| {
         let message = format!("{} sent no digests: {}.", node.name, node.error);
-        Problem::of_node(Kind::Unreachable, &node.name, message)
+        Problem::for_node(Kind::Unreachable, &node.name, message)
     });
     let problems: Vec<_> = comparison.problem().into_iter().chain(given.foreign()).chain(failed).collect();
     if context.output.is_table() {
@@ -46,16 +46,19 @@ pub async fn run(context: &Context) -> Result<(), CliError> {
     if comparison.verdict == Verdict::Identical { Ok(()) } else { Err(CliError::Shown) }
 }
 
-fn comparison(answer: &v1::VerifyResponse) -> Comparison {
-    Comparison::new(answer.nodes.iter().map(|node| {
-        let digests = (node.history_digest.clone(), node.state_digest.clone());
-        let digests = Digests { revision: node.revision, digests };
+fn comparison(response: &v1::VerifyResponse) -> Comparison {
+    Comparison::new(response.nodes.iter().map(|node| {
+        let digests = Digests {
+            revision: node.revision,
+            history: node.history_digest.clone(),
+            state: node.state_digest.clone(),
+        };
         (node.name.clone(), node.error.is_empty().then_some(digests))
     }))
 }
 
-fn verdict(answer: &v1::VerifyResponse) -> String {
-    let mut nodes: Vec<_> = answer.nodes.iter().collect();
+fn verdict(response: &v1::VerifyResponse) -> String {
+    let mut nodes: Vec<_> = response.nodes.iter().collect();
     nodes.sort_by(|a, b| a.name.cmp(&b.name));
     let row = |node: &v1::verify_response::Node| {
         let history = human::short(&node.history_digest);
@@ -66,7 +69,7 @@ fn verdict(answer: &v1::VerifyResponse) -> String {
         &["NODE", "REVISION", "HISTORY DIGEST", "STATE DIGEST", "ERROR"],
         nodes.into_iter().map(row),
     );
-    format!("{table}\n{}", comparison(answer).sentence())
+    format!("{table}\n{}", comparison(response).sentence())
 }
 
 #[cfg(test)]
@@ -82,7 +85,7 @@ mod tests {
             state_digest: digest.into(),
             error: error.into(),
         };
-        let answer = v1::VerifyResponse {
+        let response = v1::VerifyResponse {
             revision: 7,
             identical: false,
             nodes: vec![
@@ -91,8 +94,8 @@ mod tests {
                 node("node-3", "aa", ""),
             ],
         };
-        assert_eq!(comparison(&answer).verdict, Verdict::Identical);
-        insta::assert_snapshot!(verdict(&answer), @r"
+        assert_eq!(comparison(&response).verdict, Verdict::Identical);
+        insta::assert_snapshot!(verdict(&response), @r"
         NODE     REVISION   HISTORY DIGEST   STATE DIGEST   ERROR
         node-1   7          aa               aa
         node-2   -          -                -              connection refused

@@ -8,6 +8,7 @@ use sandkeeper_cli_base::human;
 use sandkeeper_client::{ClientError, Code, v1};
 use sandkeeper_pki::files::{CA, CERTIFICATE, KEY};
 use sandkeeper_setup::layout::ADMIN;
+use sandkeeper_system::unix_time;
 
 use super::connections::former_member;
 use super::finding::{Finding, QUORUM, Status, reason};
@@ -26,7 +27,7 @@ const HARDEN: &str = "Run `sandkeeper setup --harden` there.";
 /// The threshold of the alert on clock skew.
 const MAX_SKEW_SECONDS: f64 = 1.0;
 /// A finding names at most this many agents.
-const NAMED_AGENTS: usize = 5;
+const MAX_NAMED_AGENTS: usize = 5;
 
 /// The result of the checks.
 #[derive(Default)]
@@ -91,7 +92,7 @@ pub async fn check(
         Ok(survey) => Health::check(survey).await,
         Err(error) => return Ok(no_response(&error).into()),
     };
-    let mut findings = nodes(&health, human::now_nanos());
+    let mut findings = nodes(&health, unix_time::now_nanos());
     let mut facts = Facts {
         nodes: health.nodes.iter().flat_map(|node| &node.result).cloned().collect(),
         agents: Vec::new(),
@@ -128,15 +129,16 @@ fn nodes(health: &Health, now: i64) -> Vec<Finding> {
         ));
     }
     for problem in &health.problems {
+        // Settings may keep the address of a node that has left, which is harmless while the cluster has a quorum.
         let is_member = health.nodes.iter().any(|node| node.name == problem.node);
         if health.has_quorum && problem.kind == Kind::Unreachable && !is_member {
             findings.push(former_member(&problem.node));
         } else {
-            findings.push(of_problem(problem));
+            findings.push(to_finding(problem));
         }
     }
-    findings.extend(security::warnings(&health.nodes, now).iter().map(of_problem));
-    findings.extend(status::delay_warning(&health.nodes).as_ref().map(of_problem));
+    findings.extend(security::warnings(&health.nodes, now).iter().map(to_finding));
+    findings.extend(status::delay_warning(&health.nodes).as_ref().map(to_finding));
     let leader = responses.iter().find(|node| node.state == "leader");
     if leader
         .is_some_and(|node| node.members.iter().filter(|it| it.role() == v1::MemberRole::Voter).count() == 2)
@@ -197,7 +199,7 @@ fn saved_keys(protection: &v1::GetProtectionResponse) -> Option<Finding> {
 
 fn backups(health: &Health, now: i64) -> Vec<Finding> {
     let Some(status) = schedule::status_of(&health.nodes) else { return Vec::new() };
-    let mut findings: Vec<_> = schedule::warnings(&health.nodes).iter().map(of_problem).collect();
+    let mut findings: Vec<_> = schedule::warnings(&health.nodes).iter().map(to_finding).collect();
     match schedule::summary(status, now) {
         Some(summary) if findings.is_empty() => findings.push(Finding::ok(BACKUPS, summary)),
         Some(summary) => findings[0].message.extend(["; ", &summary]),
@@ -210,7 +212,7 @@ fn backups(health: &Health, now: i64) -> Vec<Finding> {
     findings
 }
 
-fn of_problem(problem: &Problem) -> Finding {
+fn to_finding(problem: &Problem) -> Finding {
     let (check, status) = match problem.kind {
         Kind::NoQuorum | Kind::NoCluster => (QUORUM, Status::Error),
         Kind::Unreachable | Kind::NotReady | Kind::Diverged => ("nodes", Status::Error),
@@ -269,7 +271,7 @@ fn agents(listed: Result<Vec<v1::Agent>, ClientError>) -> Vec<Finding> {
                    detail: &dyn Fn(&v1::Agent) -> Option<String>| {
         let mut affected =
             agents.iter().filter_map(|agent| Some(format!("{}{}", agent.agent_id, detail(agent)?)));
-        let mut names: Vec<_> = affected.by_ref().take(NAMED_AGENTS).collect();
+        let mut names: Vec<_> = affected.by_ref().take(MAX_NAMED_AGENTS).collect();
         if let more @ 1.. = affected.count() {
             names.push(format!("and {more} more"));
         }

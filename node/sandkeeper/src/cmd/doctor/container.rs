@@ -17,13 +17,14 @@ pub const DOWNLOAD: &str = "download";
 pub async fn check(
     installation: &Installation,
     earlier: &[Finding],
-    wanted: Download,
+    requested: Download,
     prober: Prober,
 ) -> Vec<Finding> {
     let is_ok = |check| earlier.iter().any(|finding| finding.check == check && finding.status == Status::Ok);
     let is_oci = installation.agent().is_none_or(|agent| matches!(agent.runtime, RuntimeConfig::Oci(_)));
     let has_egress = is_ok("egress");
     let mut findings = Vec::new();
+    // This finding stands unless the container gets as far as the download.
     let mut download = Finding::new(
         DOWNLOAD,
         Status::Error,
@@ -32,7 +33,7 @@ pub async fn check(
     );
     if is_oci && is_ok("runtime") {
         let settings = installation.agent_file.clone();
-        let test = ContainerTest { settings, has_egress, download: wanted.clone() };
+        let test = ContainerTest { settings, has_egress, download: requested.clone() };
         let mut container = Finding::ok(CONTAINER, "a test container has started, and reaches its bridge");
         match self_test::container(test).await {
             Ok(()) if has_egress => download = Finding::ok(DOWNLOAD, "the container has downloaded the URL"),
@@ -60,12 +61,12 @@ pub async fn check(
         findings.push(container);
         findings.extend(profile(prober).await);
     }
-    findings.extend(wanted.url.map(|_| download));
+    findings.extend(requested.url.map(|_| download));
     findings
 }
 
 async fn profile(prober: Prober) -> Option<Finding> {
-    prober.run(|| Ok(apparmor::lacks_container_profile())).await.ok()?.then(|| {
+    prober.run_infallible(apparmor::lacks_container_profile).await.ok()?.then(|| {
         Finding::new(
             "apparmor",
             // As root, the test has tried to load it.

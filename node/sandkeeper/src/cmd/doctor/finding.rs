@@ -44,7 +44,7 @@ impl Finding {
     }
 
     /// Splits an error of the form `problem; remedy`. `fallback` is for one that names no remedy.
-    pub fn of_error(check: &'static str, status: Status, error: &str, fallback: &str) -> Self {
+    pub fn from_error(check: &'static str, status: Status, error: &str, fallback: &str) -> Self {
         let (message, remedy) = error.split_once("; ").unwrap_or((error, fallback));
         let mut remedy = remedy.to_owned();
         if let Some(first) = remedy.get_mut(..1) {

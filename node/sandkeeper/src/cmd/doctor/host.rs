@@ -18,7 +18,7 @@ use sandkeeper_setup::self_test::Download;
 
 use super::container;
 use super::finding::{Finding, Status};
-use super::probe::{Probed, Prober};
+use super::probe::{ProbeError, Probed, Prober};
 use super::services::Installation;
 
 /// Each connection takes a file, and a node serves thousands by default.
@@ -46,8 +46,7 @@ pub async fn check(
         findings.extend(host_dirs(agent, prober).await);
         findings.extend(criu(agent, is_root, prober).await);
         let is_on = agent.map(|_| network.nat);
-        let probed =
-            prober.run(move || host::check_egress(&network).map_err(|error| error.to_string())).await;
+        let probed = prober.run(move || host::check_egress(&network)).await;
         findings.push(egress(probed, is_on));
     }
     let tested = container::check(installation, &findings, download, prober).await;
@@ -56,19 +55,20 @@ pub async fn check(
     let ports: Vec<_> = listeners.filter_map(|it| (!it.ip().is_loopback()).then_some(it.port())).collect();
     // Without root, egress uses the host's sockets, and no packet is forwarded.
     if (is_root && subnet.is_some()) || !ports.is_empty() {
-        let rules = prober.run(|| Firewall::read().map_err(|error| error.to_string())).await;
+        let rules = prober.run(Firewall::read).await;
         findings.extend(firewall(rules, subnet, &ports));
     }
     let own_limit = getrlimit(Resource::RLIMIT_NOFILE).ok().map(|(_, hard)| hard);
     findings.extend(installation.open_files.or(own_limit).map(open_files));
-    if let Ok((remaining, tracked)) = prober.run(|| Ok((host::memory(), tracked_connections()))).await {
-        findings.extend(tracked.and_then(|(count, most)| conntrack(count, most)));
+    if let Ok((remaining, tracked)) = prober.run_infallible(|| (host::memory(), tracked_connections())).await
+    {
+        findings.extend(tracked.and_then(|(count, max)| conntrack(count, max)));
         findings.extend(remaining.map(memory));
     }
     let dirs = installation.services.iter().filter_map(|service| service.data_dir.clone());
     let disks = dirs.chain((!installation.exists).then(env::temp_dir)).map(|dir| async move {
         let name = dir.display().to_string();
-        let read = move || host::disk(existing(&dir)).ok_or_else(|| "statvfs failed".to_owned());
+        let read = move || host::disk(nearest_existing(&dir)).ok_or("statvfs failed");
         disk(&name, prober.run(read).await)
     });
     findings.extend(join_all(disks).await);
@@ -89,12 +89,12 @@ pub async fn check(
 async fn host_dirs(agent: Option<&AgentConfig>, prober: Prober) -> Vec<Finding> {
     let Some(RuntimeConfig::Oci(oci)) = agent.map(|agent| &agent.runtime) else { return Vec::new() };
     let dirs = oci.host_dirs.clone();
-    let probed = prober.run(move || Ok(dirs.iter().filter_map(unavailable_host_dir).collect())).await;
+    let probed = prober.run_infallible(move || dirs.iter().filter_map(unavailable_host_dir).collect()).await;
     let problems: Vec<String> =
         probed.unwrap_or_else(|error| vec![format!("a host directory does not respond: {error}")]);
     problems
         .iter()
-        .map(|problem| Finding::of_error("host-dirs", Status::Error, problem, "Check its mount."))
+        .map(|problem| Finding::from_error("host-dirs", Status::Error, problem, "Check its mount."))
         .collect()
 }
 
@@ -129,7 +129,7 @@ async fn criu(agent: Option<&AgentConfig>, is_root: bool, prober: Prober) -> Opt
 }
 
 /// `dir`, or the directory in which it would be created. Blocks.
-fn existing(dir: &Path) -> &Path {
+fn nearest_existing(dir: &Path) -> &Path {
     dir.ancestors().find(|dir| dir.exists()).unwrap_or(Path::new("."))
 }
 
@@ -188,14 +188,14 @@ async fn try_containers(
     prober: Prober,
 ) -> Probed<ContainerSupport> {
     let create = move || {
-        tempfile::tempdir_in(existing(&dir)).map_err(|error| {
+        tempfile::tempdir_in(nearest_existing(&dir)).map_err(|error| {
             format!("cannot write to {}: {error}; check its permissions and disk", dir.display())
         })
     };
     let scratch = prober.run(create).await?;
     let path = scratch.path().to_owned();
     let support = prober.run(move || check_containers(&path, &classes)).await;
-    let removed = prober.run(move || scratch.close().map_err(|error| error.to_string())).await;
+    let removed = prober.run(move || scratch.close()).await;
     support.and_then(|support| removed.map(|()| support))
 }
 
@@ -204,7 +204,7 @@ fn containers(support: Probed<ContainerSupport>, is_root: bool) -> Vec<Finding> 
         Ok(support) => support,
         Err(error) => {
             let remedy = "Containers need Linux 5.11, a working crun or runc, and a local disk that supports overlays.";
-            return vec![Finding::of_error("runtime", Status::Error, &error, remedy)];
+            return vec![Finding::from_error("runtime", Status::Error, error.as_ref(), remedy)];
         }
     };
     let mut findings =
@@ -239,7 +239,7 @@ fn volumes(probed: Probed<()>, is_root: bool) -> Finding {
     match probed {
         Ok(()) => Finding::ok("volumes", "loop devices and the file system tools are available"),
         Err(error) if is_root => {
-            Finding::of_error("volumes", Status::Warning, &error, "Run `modprobe loop`.")
+            Finding::from_error("volumes", Status::Warning, error.as_ref(), "Run `modprobe loop`.")
         }
         Err(error) => Finding::new("volumes", Status::Note, error, "Use sudo if you need volumes or homes."),
     }
@@ -253,9 +253,12 @@ fn egress(probed: Probed<()>, is_on: Option<bool>) -> Finding {
     }
     match probed {
         Ok(()) => Finding::ok("egress", "the programs and the subnet for --network-nat are available"),
-        Err(error) => {
-            Finding::of_error("egress", Status::Error, &error, "Check that the kernel supports nftables.")
-        }
+        Err(error) => Finding::from_error(
+            "egress",
+            Status::Error,
+            error.as_ref(),
+            "Check that the kernel supports nftables.",
+        ),
     }
 }
 
@@ -296,10 +299,10 @@ fn open_files(limit: u64) -> Finding {
     Finding::new("limits", Status::Warning, format!("a process may open only {limit} files"), remedy)
 }
 
-fn conntrack(count: u64, most: u64) -> Option<Finding> {
-    (most > 0 && count * 10 >= most * 9).then(|| {
-        let message = format!("the kernel tracks {count} connections, and drops new ones at {most}");
-        let remedy = format!("Run `sysctl -w net.netfilter.nf_conntrack_max={}`.", most * 2);
+fn conntrack(count: u64, max: u64) -> Option<Finding> {
+    (max > 0 && count * 10 >= max * 9).then(|| {
+        let message = format!("the kernel tracks {count} connections, and drops new ones at {max}");
+        let remedy = format!("Run `sysctl -w net.netfilter.nf_conntrack_max={}`.", max * 2);
         Finding::new("limits", Status::Warning, message, remedy)
     })
 }
@@ -337,7 +340,7 @@ fn disk(dir: &str, remaining: Probed<(Remaining, Remaining)>) -> Finding {
 }
 
 fn clock(synchronized: Option<Probed<String>>) -> Finding {
-    match synchronized.unwrap_or_else(|| Err("systemd is not running".to_owned())).as_deref() {
+    match synchronized.unwrap_or_else(|| Err(ProbeError::new("systemd is not running"))).as_deref() {
         Ok("yes") => Finding::ok("clock", "the clock is synchronized"),
         Ok(_) => Finding::new(
             "clock",

@@ -79,7 +79,7 @@ pub async fn run(args: DoctorArgs, globals: Globals) -> Result<(), CliError> {
     let bundle = args.bundle.as_deref().map(Bundle::begin).transpose()?;
     let prober = Prober(globals.deadline.unwrap_or(DEFAULT_DEADLINE));
     let installation = Installation::find(args.config_dir, prober).await?;
-    let of_host = async {
+    let check_host = async {
         if args.scope == Some(Scope::Cluster) {
             return (Vec::new(), Connections::default(), Vec::new());
         }
@@ -90,14 +90,14 @@ pub async fn run(args: DoctorArgs, globals: Globals) -> Result<(), CliError> {
             host::check(&installation, is_client, args.download, prober)
         )
     };
-    let of_cluster = async {
+    let check_cluster = async {
         match args.scope {
             Some(Scope::Host) => Ok(Checked::default()),
             scope => Box::pin(cluster::check(globals.clone(), &installation, scope.is_some(), prober)).await,
         }
     };
     let ((services, connections, host), cluster) =
-        output::with_progress("Checking", async { tokio::join!(of_host, of_cluster) }).await;
+        output::with_progress("Checking", async { tokio::join!(check_host, check_cluster) }).await;
     blocking(probe::kill_hung_programs).await;
     let cluster = cluster?;
     let connections = connections.judge(&cluster.facts.nodes);
@@ -108,6 +108,7 @@ pub async fn run(args: DoctorArgs, globals: Globals) -> Result<(), CliError> {
     }
     let format = Output::new(globals.output);
     let printed = if format.is_table() { output::text(&report.text()) } else { format.value(&report) };
+    // The findings decide the exit code, also if the output pipe was closed.
     match report.exit_code(args.strict) {
         0 => printed,
         code => Err(CliError::Exit(code)),

@@ -1,5 +1,7 @@
 //! Gathers facts within a timeout, because a broken machine may have a hung disk or program.
 
+use std::convert::Infallible;
+use std::fmt;
 use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
@@ -12,12 +14,34 @@ use sandkeeper_cli_base::human;
 use tokio::net::TcpStream;
 use tokio::process::Command;
 
-/// A probe may start its next program when one is killed, so [`kill_hung_programs`] looks again.
+/// A probe may start its next program when one is killed, so [`kill_hung_programs`] checks again.
 const KILL_ROUNDS: usize = 10;
 const KILL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// A fact, or why it is not known.
-pub type Probed<T> = Result<T, String>;
+pub type Probed<T> = Result<T, ProbeError>;
+
+/// Why a probe has failed or timed out.
+#[derive(Debug, PartialEq, Eq)]
+pub struct ProbeError(String);
+
+impl ProbeError {
+    pub fn new(why: impl fmt::Display) -> Self {
+        Self(why.to_string())
+    }
+}
+
+impl fmt::Display for ProbeError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.0)
+    }
+}
+
+impl AsRef<str> for ProbeError {
+    fn as_ref(&self) -> &str {
+        &self.0
+    }
+}
 
 /// Runs each probe with this timeout.
 #[derive(Clone, Copy)]
@@ -27,20 +51,27 @@ impl Prober {
     async fn wait<T>(self, work: impl Future<Output = Probed<T>>) -> Probed<T> {
         tokio::time::timeout(self.0, work)
             .await
-            .map_err(|_| format!("timed out after {}", human::duration(self.0)))?
+            .map_err(|_| ProbeError(format!("timed out after {}", human::duration(self.0))))?
     }
 
     /// Runs blocking work. After the timeout, its thread ends with the process.
-    pub async fn run<T: Send + 'static>(
+    pub async fn run<T: Send + 'static, E: fmt::Display + 'static>(
         self,
-        work: impl FnOnce() -> Probed<T> + Send + 'static,
+        work: impl FnOnce() -> Result<T, E> + Send + 'static,
     ) -> Probed<T> {
-        self.wait(blocking(work)).await
+        self.wait(blocking(move || work().map_err(ProbeError::new))).await
+    }
+
+    /// Like [`Self::run`], for work that can only time out.
+    pub async fn run_infallible<T: Send + 'static>(
+        self,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> Probed<T> {
+        self.run(move || Ok::<_, Infallible>(work())).await
     }
 
     pub async fn connect(self, address: &str) -> Probed<()> {
-        self.wait(async { TcpStream::connect(address).await.map(drop).map_err(|error| error.to_string()) })
-            .await
+        self.wait(async { TcpStream::connect(address).await.map(drop).map_err(ProbeError::new) }).await
     }
 
     /// The output of one of systemd's programs. `None`: this machine does not run systemd.
@@ -54,11 +85,11 @@ impl Prober {
             let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).trim().to_owned();
             match output {
                 Ok(output) if output.status.success() => Ok(text(&output.stdout)),
-                Ok(output) => Err(text(&output.stderr)),
-                Err(error) => Err(error.to_string()),
+                Ok(output) => Err(ProbeError(text(&output.stderr))),
+                Err(error) => Err(ProbeError::new(error)),
             }
         };
-        Some(self.wait(run).await.map_err(|error| format!("{program}: {error}")))
+        Some(self.wait(run).await.map_err(|error| ProbeError(format!("{program}: {error}"))))
     }
 }
 

@@ -66,7 +66,10 @@ impl Installation {
     pub async fn find(dir: Option<PathBuf>, prober: Prober) -> Result<Self, CliError> {
         let mut found = Self::default();
         let files = match dir {
-            Some(dir) => prober.run(move || files_in(&dir)).await.map_err(CliError::Usage)?,
+            Some(dir) => prober
+                .run(move || files_in(&dir))
+                .await
+                .map_err(|error| CliError::Usage(error.to_string()))?,
             None => found.add_units(prober).await,
         };
         found.exists |= !files.is_empty();
@@ -127,7 +130,7 @@ impl Installation {
             ));
             files.clear();
         }
-        let has_admin = prober.run(|| Ok(Path::new(ADMIN).join(CERTIFICATE).exists())).await;
+        let has_admin = prober.run_infallible(|| Path::new(ADMIN).join(CERTIFICATE).exists()).await;
         self.has_admin = !files.is_empty() && has_admin == Ok(true);
         files
     }
@@ -156,8 +159,9 @@ impl Installation {
     }
 }
 
-fn files_in(dir: &Path) -> Probed<Vec<(&'static str, PathBuf)>> {
+fn files_in(dir: &Path) -> Result<Vec<(&'static str, PathBuf)>, String> {
     let mut files = ROLES.map(|role| (role, dir.join(format!("{role}.toml")))).to_vec();
+    // A file that cannot be examined stays, so that reading it reports why.
     files.retain(|(_, file)| file.try_exists().unwrap_or(true));
     if files.is_empty() {
         return Err(format!(

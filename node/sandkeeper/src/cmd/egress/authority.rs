@@ -8,7 +8,7 @@ use sandkeeper_client::v1;
 use sandkeeper_pki::CertificateInfo;
 
 /// The most sandboxes that a row names.
-const NAMED: usize = 5;
+const MAX_NAMED: usize = 5;
 
 /// List and rotate the certificate authorities with which agents decrypt requests
 #[derive(Args, Debug)]
@@ -47,8 +47,8 @@ pub async fn run(args: AuthorityArgs, context: &Context) -> Result<(), CliError>
 fn row(authority: &v1::EgressAuthority) -> Vec<String> {
     let name = CertificateInfo::from_pem(&authority.certificate)
         .map_or_else(|error| error.to_string(), |info| info.subject);
-    let named = authority.sandboxes[..authority.sandboxes.len().min(NAMED)].join(", ");
-    let (state, trusted_by) = match authority.sandbox_count.saturating_sub(NAMED as u64) {
+    let named = authority.sandboxes[..authority.sandboxes.len().min(MAX_NAMED)].join(", ");
+    let (state, trusted_by) = match authority.sandbox_count.saturating_sub(MAX_NAMED as u64) {
         _ if authority.current => ("current", "sandboxes that boot now".to_owned()),
         0 => ("replaced", named),
         more => ("replaced", format!("{named} and {more} more")),

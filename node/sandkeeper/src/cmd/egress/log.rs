@@ -27,14 +27,14 @@ pub struct LogArgs {
 /// Prints the log, and advice on standard error.
 pub async fn run(args: &LogArgs, context: &Context) -> Result<(), CliError> {
     let target = args.target.resolve(context).await?;
-    let named = match &args.target.name {
+    let sandbox_args = match &args.target.name {
         Some(name) => context.naming(name),
         None => format!("--id {}", target.sandbox_id),
     };
     let mut log = context.client.egress_log(target).await?.log.unwrap_or_default();
     log.entries.retain(|entry| !args.refused || entry.outcome() == EgressOutcome::Refused);
     let table = rows(&log.entries);
-    let notes = notes(&log, &named);
+    let notes = notes(&log, &sandbox_args);
     context.output.response(&v1::GetEgressLogResponse { log: Some(log) }, |_| table)?;
     if context.output.is_table() && !notes.is_empty() {
         note(notes.join("\n"));
@@ -65,7 +65,7 @@ fn rows(entries: &[v1::EgressLogEntry]) -> String {
 }
 
 /// No suggested command contains a host from the log, because the sandbox chooses those.
-fn notes(log: &v1::EgressLog, named: &str) -> Vec<String> {
+fn notes(log: &v1::EgressLog, sandbox_args: &str) -> Vec<String> {
     let mut notes = Vec::new();
     if log.dropped > 0 {
         notes.push(format!("The log is full; older entries dropped: {}.", log.dropped));
@@ -78,8 +78,8 @@ fn notes(log: &v1::EgressLog, named: &str) -> Vec<String> {
         );
     } else if log.entries.iter().any(|entry| entry.outcome() == EgressOutcome::Refused) {
         notes.push(format!(
-            "To allow more, run `sandkeeper update {named} --egress-allow LIST`. LIST replaces the list that \
-             `sandkeeper get {named}` shows. Deny rules and the namespace's policy still apply."
+            "To allow more, run `sandkeeper update {sandbox_args} --egress-allow LIST`. LIST replaces the list that \
+             `sandkeeper get {sandbox_args}` shows. Deny rules and the namespace's policy still apply."
         ));
     }
     notes

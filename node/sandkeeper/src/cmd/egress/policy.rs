@@ -84,6 +84,7 @@ pub async fn run(args: PolicyArgs, context: &Context) -> Result<(), CliError> {
     let request = match args.command {
         PolicyCommand::Set { which, flags, allow_reverse_forwarding } => {
             let request = which.request(context)?;
+            // A set replaces the whole policy, so the flag alone must send the current rules again.
             let rules = if allow_reverse_forwarding && flags == EgressArgs::default() {
                 current_rules(&request, context).await?
             } else {

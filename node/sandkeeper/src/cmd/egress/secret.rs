@@ -5,7 +5,7 @@ use std::io::{self, IsTerminal};
 use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
-use sandkeeper_cli_base::blocking::blocking;
+use sandkeeper_cli_base::blocking::blocking_or_fail;
 use sandkeeper_cli_base::context::Context;
 use sandkeeper_cli_base::error::CliError;
 use sandkeeper_cli_base::interrupt::Interrupt;
@@ -13,13 +13,14 @@ use sandkeeper_cli_base::parse::Confidential;
 use sandkeeper_cli_base::{human, output, text_file};
 use sandkeeper_client::v1;
 use sandkeeper_egress_rules::{check_secret_name, check_secret_value};
+use sandkeeper_system::unix_time;
 
 use super::secrets_key;
 use crate::cmd::spec::egress::CONFIRMATION_DEADLINE;
 use crate::cmd::support::prompt;
 use crate::cmd::target::RequestId;
 
-/// The largest file, which has room for the largest secret in UTF-16.
+/// The largest file, which fits the largest secret in UTF-16.
 const MAX_FILE_BYTES: u64 = 32 * 1024;
 
 /// Set, list and delete the secrets that agents add to the requests of sandboxes
@@ -131,7 +132,7 @@ async fn set(args: SetArgs, context: &Context) -> Result<(), CliError> {
         )
     } else {
         let source = text_file::name(&path);
-        let text = blocking(move || Ok(text_file::read(&path, MAX_FILE_BYTES))).await?;
+        let text = blocking_or_fail(move || Ok(text_file::read(&path, MAX_FILE_BYTES))).await?;
         (source, text.map_err(|error| CliError::Usage(format!("{error:#}")))?)
     };
     let value = value(&text).map_err(|why| CliError::Usage(format!("{source}: {why}")))?;
@@ -158,7 +159,7 @@ fn value(text: &str) -> Result<&str, String> {
 }
 
 fn rows(secrets: &[v1::Secret]) -> String {
-    let now = human::now_nanos();
+    let now = unix_time::now_nanos();
     let row = |secret: &v1::Secret| {
         let age = human::age(secret.create_time, now);
         let updated = human::age(secret.update_time, now);

@@ -67,6 +67,7 @@ pub async fn run(args: HistoryArgs, context: &Context) -> Result<(), CliError> {
     if args.access {
         context.client.require_version(versions::SECURITY, "--access").await?;
         types.extend(ACCESS_EVENTS.map(i32::from));
+        // Ask only for the types that the cluster knows.
         if context.client.has_version(versions::BOXES).await? {
             types.extend(SSH_EVENTS.map(i32::from));
         }
@@ -89,16 +90,16 @@ pub async fn run(args: HistoryArgs, context: &Context) -> Result<(), CliError> {
         types,
         volume: args.volume.unwrap_or_default(),
     };
-    let one = !filter.sandbox_id.is_empty() || !filter.name.is_empty() || args.access;
+    let has_one_subject = !filter.sandbox_id.is_empty() || !filter.name.is_empty() || args.access;
     let request = v1::ListEventsRequest {
         filter: Some(target::resolve_filter(filter, context).await?),
         limit: args.limit,
         read: Some(context.read()),
         before_revision: args.before,
     };
-    let answer = context.client.events(request).await?;
-    context.output.response(&answer, |answer| event_table(&answer.events, !one))?;
-    if let Some(first) = answer.events.first().filter(|_| answer.truncated && context.output.is_table()) {
+    let response = context.client.events(request).await?;
+    context.output.response(&response, |response| event_table(&response.events, !has_one_subject))?;
+    if let Some(first) = response.events.first().filter(|_| response.truncated && context.output.is_table()) {
         let revision = first.revision;
         note(format!("Older events may still be in the log. To see them, add --before {revision}"));
     }

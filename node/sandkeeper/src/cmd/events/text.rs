@@ -4,6 +4,7 @@ use std::collections::HashMap;
 
 use sandkeeper_cli_base::human;
 use sandkeeper_client::v1::{self, EventType};
+use sandkeeper_vocabulary::nanos;
 
 use super::volume_text;
 
@@ -11,11 +12,11 @@ use super::volume_text;
 #[derive(Debug, Default)]
 pub struct EventDescriber {
     /// When each sandbox entered its phases, by sandbox ID, in Unix nanoseconds.
-    since: HashMap<String, Since>,
+    since: HashMap<String, PhaseTimes>,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
-struct Since {
+struct PhaseTimes {
     /// Its current generation was assigned to an agent.
     allocated: i64,
     /// It started running.
@@ -35,19 +36,21 @@ impl EventDescriber {
         let before = *known;
         match event.r#type() {
             EventType::SandboxCreated | EventType::SandboxReset | EventType::SandboxStarted => {
-                *known = Since { waiting: event.time, ..Since::default() };
+                *known = PhaseTimes { waiting: event.time, ..PhaseTimes::default() };
             }
-            EventType::SandboxAllocated => *known = Since { allocated: event.time, ..Since::default() },
+            EventType::SandboxAllocated => {
+                *known = PhaseTimes { allocated: event.time, ..PhaseTimes::default() }
+            }
             // Keep the first start time if it is reported running again, after a loss or with new endpoints.
             EventType::SandboxRunning if before.running == 0 => known.running = event.time,
             EventType::SandboxTerminating if before.terminating == 0 => known.terminating = event.time,
-            EventType::SandboxStopped | EventType::SandboxSaved => *known = Since::default(),
+            EventType::SandboxStopped | EventType::SandboxSaved => *known = PhaseTimes::default(),
             EventType::SandboxStopping => known.stopping = event.time,
             _ => {}
         }
-        let text = about_a_sandbox(event, before)
+        let text = describe_sandbox_event(event, before)
             .or_else(|| volume_text::describe(event))
-            .unwrap_or_else(|| about_the_rest(event));
+            .unwrap_or_else(|| describe_other_event(event));
         let why = reason(event);
         // The reason of a template's event starts with "template NAME".
         if let Some(verb) = text.strip_prefix("template ").filter(|_| !why.is_empty()) {
@@ -56,7 +59,7 @@ impl EventDescriber {
         if let Some(text) = with_named_subject(event).filter(|_| !why.is_empty()) {
             return text;
         }
-        if why.is_empty() || says_why(event) { text } else { format!("{text}: {why}") }
+        if why.is_empty() || is_reason_redundant(event) { text } else { format!("{text}: {why}") }
     }
 }
 
@@ -72,7 +75,7 @@ pub fn reason(event: &v1::Event) -> String {
 }
 
 /// Whether the reason adds nothing to the description.
-fn says_why(event: &v1::Event) -> bool {
+fn is_reason_redundant(event: &v1::Event) -> bool {
     let own = [
         "terminated by the caller",
         "reset by the caller",
@@ -93,13 +96,14 @@ fn after(event: &v1::Event, since: i64) -> String {
     }
 }
 
-fn about_a_sandbox(event: &v1::Event, before: Since) -> Option<String> {
+fn describe_sandbox_event(event: &v1::Event, before: PhaseTimes) -> Option<String> {
     let generation = event.generation;
     let agent = human::or_none(&event.agent_id);
     let text = match event.r#type() {
         EventType::SandboxCreated => created(event),
         EventType::SandboxAllocated => {
-            let waited = if event.time - before.waiting > 1_000_000 {
+            // The events of one log entry are nanoseconds apart, which is not a wait.
+            let waited = if event.time - before.waiting > nanos::MILLISECOND {
                 after(event, before.waiting)
             } else {
                 String::new()
@@ -187,7 +191,7 @@ fn with_named_subject(event: &v1::Event) -> Option<String> {
     Some(format!("{verb}{}", event.reason))
 }
 
-fn about_the_rest(event: &v1::Event) -> String {
+fn describe_other_event(event: &v1::Event) -> String {
     let agent = &event.agent_id;
     match event.r#type() {
         EventType::AgentRegistered => format!("{agent} registered"),

@@ -6,13 +6,13 @@ use sandkeeper_client::v1::{self, EventType};
 /// Describes an event without its reason. Returns `None` if it is not about a volume or a snapshot.
 pub fn describe(event: &v1::Event) -> Option<String> {
     if let Some(snapshot) = &event.volume_snapshot {
-        return Some(format!("snapshot {} {}", snapshot.name, of_snapshot(event, snapshot)?));
+        return Some(format!("snapshot {} {}", snapshot.name, snapshot_change(event, snapshot)?));
     }
     let volume = event.volume.as_ref()?;
-    Some(format!("volume {} {}", volume.name, of_volume(event, volume)?))
+    Some(format!("volume {} {}", volume.name, volume_change(event, volume)?))
 }
 
-fn of_volume(event: &v1::Event, volume: &v1::Volume) -> Option<String> {
+fn volume_change(event: &v1::Event, volume: &v1::Volume) -> Option<String> {
     let size = human::bytes(volume.size_bytes);
     let agent = |preposition| phrase(preposition, &event.agent_id);
     Some(match event.r#type() {
@@ -42,7 +42,7 @@ fn of_volume(event: &v1::Event, volume: &v1::Volume) -> Option<String> {
     })
 }
 
-fn of_snapshot(event: &v1::Event, snapshot: &v1::VolumeSnapshot) -> Option<String> {
+fn snapshot_change(event: &v1::Event, snapshot: &v1::VolumeSnapshot) -> Option<String> {
     Some(match event.r#type() {
         EventType::VolumeSnapshotCreated => format!(
             "created{}{}",

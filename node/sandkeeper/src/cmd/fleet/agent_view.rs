@@ -2,17 +2,15 @@
 
 use sandkeeper_cli_base::{human, output};
 use sandkeeper_client::v1;
-
-/// Begins the feature that names the kind of virtual machine that an agent runs.
-const MACHINE: &str = "machine=";
+use sandkeeper_vocabulary::capabilities::MACHINE_PREFIX;
 
 /// READY or LOST, followed by the cordon, drain, recovery, store and pressure flags that apply.
 fn status(agent: &v1::Agent) -> String {
     let status = agent.status().as_str_name().trim_start_matches("AGENT_STATUS_");
-    let holds = agent.allocated.is_some_and(|allocated| allocated.slots > 0)
+    let is_occupied = agent.allocated.is_some_and(|allocated| allocated.slots > 0)
         || agent.pinned_volumes > 0
         || agent.pinned_layers > 0;
-    let cordoned = match (&agent.drain, holds) {
+    let cordoned = match (&agent.drain, is_occupied) {
         (Some(_), true) => ",DRAINING",
         (Some(_), false) => ",DRAINED",
         (None, _) if agent.cordoned => ",CORDONED",
@@ -76,8 +74,11 @@ pub fn details(agent: &v1::Agent) -> String {
         (_, true) => "TCG (emulated; the agent's log says why KVM is not used)",
         _ => "",
     };
-    let (machine, features): (Vec<&str>, Vec<&str>) =
-        capabilities.features.iter().map(String::as_str).partition(|feature| feature.starts_with(MACHINE));
+    let (machine, features): (Vec<&str>, Vec<&str>) = capabilities
+        .features
+        .iter()
+        .map(String::as_str)
+        .partition(|feature| feature.starts_with(MACHINE_PREFIX));
     let session = if agent.connected { agent.connection_id.clone() } else { "none".to_owned() };
     let rows = [
         ("agent", agent.agent_id.clone()),
@@ -92,7 +93,7 @@ pub fn details(agent: &v1::Agent) -> String {
         ("labels", human::pairs(&agent.labels)),
         ("runtime", agent.runtime.clone()),
         ("accelerator", accelerator.to_owned()),
-        ("machine", machine.join(", ").replace(MACHINE, "")),
+        ("machine", machine.join(", ").replace(MACHINE_PREFIX, "")),
         ("capabilities", features.join(", ")),
         ("runtime classes", capabilities.runtime_classes.join(", ")),
         ("host directories", agent.host_dirs.iter().map(describe_host_dir).collect::<Vec<_>>().join(", ")),

@@ -161,23 +161,24 @@ pub async fn run(args: AgentsArgs, context: &Context) -> Result<(), CliError> {
     let output = context.output;
     match args.command {
         AgentsCommand::List => {
-            let answer = client.list_agents(context.read()).await?;
-            output.response(&answer, |answer| match answer.agents.as_slice() {
+            let response = client.list_agents(context.read()).await?;
+            output.response(&response, |response| match response.agents.as_slice() {
                 [] => "No agents.".to_owned(),
                 agents => rows(agents),
             })
         }
         AgentsCommand::Get { agent_id } => {
-            let answer = client.get_agent(agent_id, context.read()).await?;
-            output.response(&answer, |answer| answer.agent.as_ref().map_or_else(String::new, details))
+            let response = client.get_agent(agent_id, context.read()).await?;
+            output.response(&response, |response| response.agent.as_ref().map_or_else(String::new, details))
         }
         AgentsCommand::Cordon { agent_id, reason, request_id } => {
-            let answer = client.cordon_agent(v1::CordonAgentRequest { request_id, agent_id, reason }).await?;
-            output.response(&answer, |answer| rows(answer.agent.as_slice()))
+            let response =
+                client.cordon_agent(v1::CordonAgentRequest { request_id, agent_id, reason }).await?;
+            output.response(&response, |response| rows(response.agent.as_slice()))
         }
         AgentsCommand::Uncordon { agent_id, request_id } => {
-            let answer = client.uncordon_agent(v1::UncordonAgentRequest { request_id, agent_id }).await?;
-            output.response(&answer, |answer| rows(answer.agent.as_slice()))
+            let response = client.uncordon_agent(v1::UncordonAgentRequest { request_id, agent_id }).await?;
+            output.response(&response, |response| rows(response.agent.as_slice()))
         }
         AgentsCommand::Drain(args) => drain::run(args, context).await,
         AgentsCommand::Unknown { agent_id } => unknown::list(agent_id, context).await,
@@ -185,26 +186,28 @@ pub async fn run(args: AgentsArgs, context: &Context) -> Result<(), CliError> {
             unknown::adopt(agent_id, sandbox_ids, context).await
         }
         AgentsCommand::Rehome { from } => {
-            let answer = client.rehome_agents(from).await?;
-            output.response(&answer, |answer| {
-                let from = &answer.from_cluster_id;
+            let response = client.rehome_agents(from).await?;
+            output.response(&response, |response| {
+                let from = &response.from_cluster_id;
                 format!("Agents of cluster {from} that reach this cluster's control nodes will switch to it, with \
                  their sandboxes.")
             })
         }
         AgentsCommand::Recover { agent_ids, all } => {
-            let answer = recover(client, agent_ids, all).await?;
-            output.response(&answer, |answer| match answer.agents.as_slice() {
+            let response = recover(client, agent_ids, all).await?;
+            output.response(&response, |response| match response.agents.as_slice() {
                 [] => "Recovery is not paused for any agent.".to_owned(),
                 agents => rows(agents),
             })
         }
         AgentsCommand::Remove { agent_id, fenced, discard_volumes, request_id } => {
             let removed = format!("Removed {agent_id}");
-            let answer = client
+            let response = client
                 .remove_agent(v1::RemoveAgentRequest { request_id, agent_id, fenced, discard_volumes })
                 .await?;
-            output.response(&answer, |answer| format!("{removed}; allocations released: {}", answer.released))
+            output.response(&response, |response| {
+                format!("{removed}; allocations released: {}", response.released)
+            })
         }
     }
 }
@@ -224,17 +227,17 @@ async fn recover(
     let mut recovered = v1::ListAgentsResponse::default();
     for agent_id in agent_ids {
         let request = v1::RecoverAgentRequest { agent_id, ..v1::RecoverAgentRequest::default() };
-        let answer = match client.recover_agent(request).await {
+        let response = match client.recover_agent(request).await {
             // The agent returned or was removed after it was listed.
             Err(ClientError::Refused(refusal))
                 if all && matches!(refusal.code, Code::FailedPrecondition | Code::NotFound) =>
             {
                 continue;
             }
-            answer => answer?,
+            response => response?,
         };
-        recovered.header = answer.header;
-        recovered.agents.extend(answer.agent);
+        recovered.header = response.header;
+        recovered.agents.extend(response.agent);
     }
     Ok(recovered)
 }

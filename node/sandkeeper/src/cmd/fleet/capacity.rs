@@ -40,14 +40,14 @@ pub async fn run(args: &CapacityArgs, context: &Context) -> Result<(), CliError>
     if args.every_node {
         return every_node(context).await;
     }
-    let answer = context.client.capacity(context.read()).await?;
-    context.output.response(&answer, summary)
+    let response = context.client.capacity(context.read()).await?;
+    context.output.response(&response, summary)
 }
 
 /// The capacity as tables: totals, agents and digests.
-pub fn summary(answer: &v1::GetCapacityResponse) -> String {
+pub fn summary(response: &v1::GetCapacityResponse) -> String {
     // Disk is shown only if some agent has disk space for volumes.
-    let columns = if answer.total.is_some_and(|total| total.disk_bytes > 0) { 5 } else { 4 };
+    let columns = if response.total.is_some_and(|total| total.disk_bytes > 0) { 5 } else { 4 };
     let row = |name: &str, capacity: Option<v1::Capacity>| {
         let capacity = capacity.unwrap_or_default();
         let cpu = human::cpu(capacity.cpu_millis);
@@ -58,18 +58,18 @@ pub fn summary(answer: &v1::GetCapacityResponse) -> String {
     };
     let totals = output::table(
         &["", "SLOTS", "CPU", "MEMORY", "DISK"][..columns],
-        [row("total", answer.total), row("allocated", answer.allocated), row("free", answer.free)],
+        [row("total", response.total), row("allocated", response.allocated), row("free", response.free)],
     );
     let mut agents =
-        if answer.agents.is_empty() { "No agents.".to_owned() } else { agent_view::rows(&answer.agents) };
-    if answer.more_agents > 0 {
-        agents = format!("{agents}\nand {} more: sandkeeper agents list", answer.more_agents);
+        if response.agents.is_empty() { "No agents.".to_owned() } else { agent_view::rows(&response.agents) };
+    if response.more_agents > 0 {
+        agents = format!("{agents}\nand {} more: sandkeeper agents list", response.more_agents);
     }
     let digests = output::fields([
-        ("sandboxes", format!("{} ({} waiting for capacity)", answer.sandboxes, answer.pending)),
-        ("revision", answer.revision.to_string()),
-        ("history digest", answer.history_digest.clone()),
-        ("state digest", answer.state_digest.clone()),
+        ("sandboxes", format!("{} ({} waiting for capacity)", response.sandboxes, response.pending)),
+        ("revision", response.revision.to_string()),
+        ("history digest", response.history_digest.clone()),
+        ("state digest", response.state_digest.clone()),
     ]);
     format!("{totals}\n\n{agents}\n\n{digests}")
 }
@@ -88,26 +88,26 @@ type Responses = Vec<NodeResponse<v1::GetCapacityResponse>>;
 async fn every_node(context: &Context) -> Result<(), CliError> {
     let survey = Survey::take(context).await?;
     survey.require_members(context).await?;
-    let answers = at_one_revision(&survey, context).await;
-    let comparison = compare(&answers);
-    let failed = survey.nodes.iter().zip(&answers).filter_map(|(node, answer)| {
-        let why = answer.result.as_ref().err().filter(|_| node.result.is_ok())?;
-        Some(Problem::of_node(Kind::NotReady, &node.name, format!("{} sent no capacity: {why}.", node.name)))
+    let responses = at_one_revision(&survey, context).await;
+    let comparison = compare(&responses);
+    let failed = survey.nodes.iter().zip(&responses).filter_map(|(node, response)| {
+        let why = response.result.as_ref().err().filter(|_| node.result.is_ok())?;
+        Some(Problem::for_node(Kind::NotReady, &node.name, format!("{} sent no capacity: {why}.", node.name)))
     });
     let problems: Vec<_> =
         comparison.problem().into_iter().chain(survey.problems.iter().cloned()).chain(failed).collect();
     if context.output.is_table() {
-        output::text(&problem::above(&problems, &side_by_side(&answers)))?;
+        output::text(&problem::above(&problems, &side_by_side(&responses)))?;
         output::text(&comparison.sentence())?;
     } else {
         let identical = comparison.verdict == Verdict::Identical;
-        context.output.value(&SideBySide { identical, problems, nodes: nodes::shown(&answers)? })?;
+        context.output.value(&SideBySide { identical, problems, nodes: nodes::shown(&responses)? })?;
         if !identical {
             note(comparison.sentence());
         }
     }
     match comparison.verdict {
-        Verdict::NoneAnswered => Err(CliError::Exit(UNAVAILABLE)),
+        Verdict::NoResponse => Err(CliError::Exit(UNAVAILABLE)),
         Verdict::Different | Verdict::Minority => Err(CliError::Shown),
         Verdict::Identical | Verdict::DifferentRevisions => Ok(()),
     }
@@ -115,41 +115,43 @@ async fn every_node(context: &Context) -> Result<(), CliError> {
 
 /// Asks the nodes until they respond at one revision, or for [`ROUNDS`] rounds.
 async fn at_one_revision(survey: &Survey, context: &Context) -> Responses {
+    let read = context.read();
     // The read may have to wait for an election.
-    let (read, deadline) = (context.read(), context.client.deadline());
+    let deadline = context.client.deadline();
     let capacity = async |client: &Client| client.with_deadline(deadline).capacity(read).await;
     let mut nodes = survey.nodes.clone();
-    let mut answers = nodes::ask(&nodes, survey.timeout, &capacity).await;
+    let mut responses = nodes::ask(&nodes, survey.timeout, &capacity).await;
     for _ in 1..ROUNDS {
-        if compare(&answers).verdict != Verdict::DifferentRevisions {
+        if compare(&responses).verdict != Verdict::DifferentRevisions {
             break;
         }
         sleep(ROUND_PAUSE).await;
         // Do not ask a node again after it has failed.
-        for (node, answer) in nodes.iter_mut().zip(answers) {
-            if let Err(why) = answer.result {
+        for (node, response) in nodes.iter_mut().zip(responses) {
+            if let Err(why) = response.result {
                 node.result = Err(why);
             }
         }
-        answers = nodes::ask(&nodes, survey.timeout, &capacity).await;
+        responses = nodes::ask(&nodes, survey.timeout, &capacity).await;
     }
-    answers
+    responses
 }
 
-fn compare(answers: &Responses) -> Comparison {
-    Comparison::new(answers.iter().map(|answer| {
-        let digests = answer.result.as_ref().ok().map(|capacity| Digests {
+fn compare(responses: &Responses) -> Comparison {
+    Comparison::new(responses.iter().map(|response| {
+        let digests = response.result.as_ref().ok().map(|capacity| Digests {
             revision: capacity.revision,
-            digests: (capacity.history_digest.clone(), capacity.state_digest.clone()),
+            history: capacity.history_digest.clone(),
+            state: capacity.state_digest.clone(),
         });
-        (answer.name.clone(), digests)
+        (response.name.clone(), digests)
     }))
 }
 
-fn side_by_side(answers: &Responses) -> String {
-    let row = |answer: &NodeResponse<v1::GetCapacityResponse>| {
-        let mut row = vec![answer.name.clone(), answer.server.clone()];
-        match &answer.result {
+fn side_by_side(responses: &Responses) -> String {
+    let row = |response: &NodeResponse<v1::GetCapacityResponse>| {
+        let mut row = vec![response.name.clone(), response.server.clone()];
+        match &response.result {
             Ok(capacity) => {
                 let slots = |capacity: Option<v1::Capacity>| capacity.unwrap_or_default().slots.to_string();
                 row.extend([slots(capacity.total), slots(capacity.allocated), slots(capacity.free)]);
@@ -158,21 +160,21 @@ fn side_by_side(answers: &Responses) -> String {
             }
             Err(error) => {
                 row.extend(std::iter::repeat_n(human::NONE.to_owned(), 4));
-                row.push(error.clone());
+                row.push(error.to_string());
             }
         }
         row
     };
     let header =
         ["NODE", "ADDRESS", "SLOTS", "ALLOCATED", "FREE", "REVISION", "HISTORY DIGEST", "STATE DIGEST"];
-    output::table(&header, answers.iter().map(row))
+    output::table(&header, responses.iter().map(row))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn answer(name: &str, revision: u64, digest: &str) -> NodeResponse<v1::GetCapacityResponse> {
+    fn response(name: &str, revision: u64, digest: &str) -> NodeResponse<v1::GetCapacityResponse> {
         let capacity = v1::GetCapacityResponse {
             total: Some(v1::Capacity { slots: 8, ..Default::default() }),
             allocated: Some(v1::Capacity { slots: 3, ..Default::default() }),
@@ -186,14 +188,14 @@ mod tests {
     }
 
     fn silent(name: &str) -> NodeResponse<v1::GetCapacityResponse> {
-        let result = Err("no control node could serve the request".to_owned());
+        let result = Err(nodes::NodeError("no control node could serve the request".to_owned()));
         NodeResponse { server: format!("{name}:7600"), name: name.into(), result }
     }
 
     #[test]
     fn nodes_are_compared_in_one_table() {
-        let answers = vec![answer("node-1", 7, "1"), answer("node-2", 7, "1"), silent("node-3")];
-        let text = format!("{}\n{}", side_by_side(&answers), compare(&answers).sentence());
+        let responses = vec![response("node-1", 7, "1"), response("node-2", 7, "1"), silent("node-3")];
+        let text = format!("{}\n{}", side_by_side(&responses), compare(&responses).sentence());
         insta::assert_snapshot!(text, @r"
         NODE     ADDRESS       SLOTS   ALLOCATED   FREE   REVISION   HISTORY DIGEST                            STATE DIGEST
         node-1   node-1:7600   8       3           5      7          h1                                        s1

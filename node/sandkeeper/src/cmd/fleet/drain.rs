@@ -18,9 +18,9 @@ use crate::cmd::target;
 /// The interval between checks of the agent.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How long a sandbox that is stopped at the deadline may take to be gone, beyond its grace period.
-const END_TIME: Duration = Duration::from_mins(1);
+const EXIT_TIMEOUT: Duration = Duration::from_mins(1);
 /// The most remaining sandboxes that a progress report names.
-const NAMED: usize = 5;
+const MAX_NAMED: usize = 5;
 
 /// The arguments of `agents drain`.
 #[derive(Args, Debug)]
@@ -47,46 +47,50 @@ pub async fn run(args: DrainArgs, context: &Context) -> Result<(), CliError> {
     let deadline = context.chosen_deadline().or(terminate.then_some(Duration::ZERO));
     let began = Instant::now();
     let client = context.default_client();
-    let wire = deadline.map(|deadline| proto_duration("--deadline", deadline)).transpose()?;
+    let wire_deadline = deadline.map(|deadline| proto_duration("--deadline", deadline)).transpose()?;
     // If the agent cannot be read, the drain request reports why.
     let v1::GetAgentResponse { header, agent } =
         client.get_agent(agent_id.clone(), v1::ReadOptions::default()).await.unwrap_or_default();
     let before = agent.as_ref().and_then(|agent| agent.drain);
     // A leader of release 0.1.0 would erase the deadline.
-    let mut answer = if before.is_some() && deadline.is_none() && reason.is_empty() && request_id.is_empty() {
+    let mut response = if before.is_some() && deadline.is_none() && reason.is_empty() && request_id.is_empty()
+    {
         v1::DrainAgentResponse { header, agent }
     } else {
         client
-            .drain_agent(v1::DrainAgentRequest { request_id, agent_id, reason, deadline: wire, terminate })
+            .drain_agent(v1::DrainAgentRequest {
+                request_id,
+                agent_id,
+                reason,
+                deadline: wire_deadline,
+                terminate,
+            })
             .await?
     };
     if let Some(before) = before.filter(|before| before.deadline != 0) {
-        let is_kept = answer.agent.as_ref().is_some_and(|agent| agent.drain == Some(before));
+        let is_kept = response.agent.as_ref().is_some_and(|agent| agent.drain == Some(before));
         let effect = if is_kept { "Joining" } else { "warning: this replaces the deadline of" };
         note(format!("{effect} the drain in progress ({}).", agent_view::describe_drain(&before)));
     }
-    let is_done = match answer.agent.take() {
-        Some(agent) if !no_wait => {
-            let timeout = match deadline {
-                Some(deadline) if terminate => {
-                    let here = on_agent(&client, &agent.agent_id).await?;
-                    Some(deadline + END_TIME + here.iter().map(target::grace).max().unwrap_or_default())
-                }
-                deadline => deadline,
-            };
-            let agent = wait(&client, agent, timeout.map(|timeout| began + timeout)).await?;
-            agent_is_empty(answer.agent.insert(agent))
-        }
-        agent => {
-            answer.agent = agent;
-            true
-        }
-    };
-    context.output.response(&answer, |answer| agent_view::rows(answer.agent.as_slice()))?;
+    let mut is_done = true;
+    if !no_wait && let Some(agent) = response.agent.clone() {
+        let timeout = match deadline {
+            // The sandboxes that are stopped at the deadline need time to exit.
+            Some(deadline) if terminate => {
+                let sandboxes = on_agent(&client, &agent.agent_id).await?;
+                Some(deadline + EXIT_TIMEOUT + sandboxes.iter().map(target::grace).max().unwrap_or_default())
+            }
+            deadline => deadline,
+        };
+        let agent = wait(&client, agent, timeout.map(|timeout| began + timeout)).await?;
+        is_done = agent_is_empty(&agent);
+        response.agent = Some(agent);
+    }
+    context.output.response(&response, |response| agent_view::rows(response.agent.as_slice()))?;
     if is_done {
         return Ok(());
     }
-    let agent = answer.agent.unwrap_or_default();
+    let agent = response.agent.unwrap_or_default();
     let id = &agent.agent_id;
     let left = agent.allocated.unwrap_or_default().slots;
     if left == 0 && agent.pinned_volumes == 0 {
@@ -114,7 +118,7 @@ pub async fn run(args: DrainArgs, context: &Context) -> Result<(), CliError> {
 
 /// Polls the agent until it is empty or `until` passes.
 async fn wait(client: &Client, mut agent: v1::Agent, until: Option<Instant>) -> Result<v1::Agent, CliError> {
-    let mut told = String::new();
+    let mut reported = String::new();
     loop {
         let left = agent.allocated.unwrap_or_default().slots;
         if agent_is_empty(&agent) {
@@ -132,12 +136,12 @@ async fn wait(client: &Client, mut agent: v1::Agent, until: Option<Instant>) -> 
         } else if left == 0 {
             volume_progress(&agent, &pinned_to(client, &agent.agent_id).await?)
         } else {
-            let here = on_agent(client, &agent.agent_id).await?;
-            progress(&agent, left, &here, store_obstacle(client, &agent, &here).await?.as_ref())
+            let sandboxes = on_agent(client, &agent.agent_id).await?;
+            progress(&agent, left, &sandboxes, store_obstacle(client, &agent, &sandboxes).await?.as_ref())
         };
-        if progress != told {
+        if progress != reported {
             note(&progress);
-            told = progress;
+            reported = progress;
         }
         if until.is_some_and(|until| until <= Instant::now()) {
             return Ok(agent);
@@ -182,7 +186,7 @@ enum StoreObstacle {
 async fn store_obstacle(
     client: &Client,
     agent: &v1::Agent,
-    here: &[v1::Sandbox],
+    sandboxes: &[v1::Sandbox],
 ) -> Result<Option<StoreObstacle>, CliError> {
     if agent.pinned_volumes == 0 {
         return Ok(None);
@@ -191,7 +195,7 @@ async fn store_obstacle(
         return Ok(Some(StoreObstacle::NoStore));
     }
     let runs = |sandbox: &v1::Sandbox| sandbox.phase() == v1::Phase::Running && !sandbox.volumes.is_empty();
-    let Some(sandbox) = here.iter().find(|sandbox| runs(sandbox)) else { return Ok(None) };
+    let Some(sandbox) = sandboxes.iter().find(|sandbox| runs(sandbox)) else { return Ok(None) };
     let target = v1::SandboxRef { sandbox_id: sandbox.sandbox_id.clone(), ..v1::SandboxRef::default() };
     // The explanation only adds to the report, so the wait continues without it.
     let explained = client.explain(target).await.unwrap_or_default();
@@ -204,7 +208,7 @@ async fn store_obstacle(
 
 /// A progress report once only volumes are left: `agent-1: 1 volume is pinned: default/data (uploading, 40%)`
 fn volume_progress(agent: &v1::Agent, pinned: &[v1::Volume]) -> String {
-    let one = |volume: &v1::Volume| {
+    let describe = |volume: &v1::Volume| {
         let why = match &volume.transfer {
             _ if !volume.has_store => "cannot move without a volume store".to_owned(),
             _ if agent.status() == v1::AgentStatus::Lost => "the agent is lost".to_owned(),
@@ -223,7 +227,7 @@ fn volume_progress(agent: &v1::Agent, pinned: &[v1::Volume]) -> String {
         "{}: {} pinned{}",
         agent.agent_id,
         volumes_are(agent.pinned_volumes),
-        first_names(pinned.iter().map(one))
+        first_names(pinned.iter().map(describe))
     )
 }
 
@@ -238,16 +242,21 @@ fn layer_progress(agent: &v1::Agent) -> String {
 
 /// `: a, b, …`, or nothing if there are no names.
 fn first_names(mut names: impl Iterator<Item = String>) -> String {
-    let mut shown: Vec<_> = names.by_ref().take(NAMED).collect();
+    let mut shown: Vec<_> = names.by_ref().take(MAX_NAMED).collect();
     shown.extend(names.next().map(|_| "…".to_owned()));
     if shown.is_empty() { String::new() } else { format!(": {}", shown.join(", ")) }
 }
 
 /// A progress report: `agent-1: 5 sandboxes are left, 2 stopping: default/web (RUNNING), …`
-fn progress(agent: &v1::Agent, left: u64, here: &[v1::Sandbox], obstacle: Option<&StoreObstacle>) -> String {
+fn progress(
+    agent: &v1::Agent,
+    left: u64,
+    sandboxes: &[v1::Sandbox],
+    obstacle: Option<&StoreObstacle>,
+) -> String {
     let stays = |sandbox: &&v1::Sandbox| sandbox.phase() != v1::Phase::Terminating;
-    let staying: Vec<_> = here.iter().filter(stays).collect();
-    let one = |sandbox: &&v1::Sandbox| {
+    let staying: Vec<_> = sandboxes.iter().filter(stays).collect();
+    let describe = |sandbox: &&v1::Sandbox| {
         let has_volumes = !sandbox.volumes.is_empty();
         let moves = has_volumes || sandbox.failure_policy() == v1::FailurePolicy::AutoRecreate;
         let needs_copy = sandbox.suspension() == v1::Suspension::Frozen
@@ -268,7 +277,7 @@ fn progress(agent: &v1::Agent, left: u64, here: &[v1::Sandbox], obstacle: Option
         };
         format!("{}/{} ({}{waits})", sandbox.namespace, sandbox.name, human::phase(sandbox))
     };
-    let names = first_names(staying.iter().map(one));
+    let names = first_names(staying.iter().map(describe));
     // A sandbox that has moved, or is terminating, holds its slot until it is confirmed gone.
     let leaving = left.saturating_sub(staying.len() as u64);
     let leaving = if leaving > 0 { format!(", {leaving} stopping") } else { String::new() };

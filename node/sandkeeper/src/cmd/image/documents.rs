@@ -42,15 +42,17 @@ pub async fn open(client: &Client, namespace: &str, digest: &str) -> Result<Opti
 
 /// The configuration of the first platform of `image` that the cluster has. `namespace` is the caller's.
 pub async fn configuration(client: &Client, namespace: &str, image: &v1::Image) -> Result<Value, CliError> {
-    let mut left = vec![image.digest.clone()];
+    let mut pending = vec![image.digest.clone()];
     let mut seen = HashSet::new();
-    while let Some(digest) = left.pop() {
-        if !seen.insert(digest.clone()) {
+    while let Some(digest) = pending.pop() {
+        let is_new = seen.insert(digest.clone());
+        if !is_new {
             continue;
         }
         let Some(download) = open(client, namespace, &digest).await? else { continue };
         let document = Document::parse(&download.bytes(MAX_DOCUMENT_BYTES).await?, &digest)?;
-        left.extend(document.manifests.into_iter().flatten().rev().map(|child| child.digest));
+        // The last entry is taken next, so the first platform must come last.
+        pending.extend(document.manifests.into_iter().flatten().rev().map(|child| child.digest));
         if let Some(config) = document.config
             && let Some(download) = open(client, namespace, &config.digest).await?
         {

@@ -7,12 +7,12 @@ use std::path::Path;
 
 use anyhow::anyhow;
 use sandkeeper_agent::images::ImageName;
-use sandkeeper_cli_base::blocking::blocking;
+use sandkeeper_cli_base::blocking::blocking_or_fail;
 use sandkeeper_cli_base::context::Context;
 use sandkeeper_cli_base::error::CliError;
 use sandkeeper_cli_base::human;
 use sandkeeper_cli_base::interrupt::Interrupt;
-use sandkeeper_cli_base::output::with_bar;
+use sandkeeper_cli_base::output::{ByteCount, with_bar};
 use sandkeeper_client::{BlobDownload, Client, v1};
 use serde_json::{Value, json};
 use tokio::fs::File;
@@ -22,11 +22,11 @@ use super::documents::{self, Descriptor, Document, MAX_DOCUMENT_BYTES};
 use crate::cmd::support::destination::Destination;
 
 /// The block size of tar.
-const BLOCK: usize = 512;
+const BLOCK_BYTES: usize = 512;
 
 /// Exports an image. Nothing arrives at `path` before all blobs are verified.
 pub async fn run(target: v1::ImageRef, path: &Path, context: &Context) -> Result<(), CliError> {
-    let destination = Destination::of(path, "the image")?;
+    let destination = Destination::new(path, "the image")?;
     let is_stream = destination.is_stream();
     let namespace = target.namespace.clone();
     let found = context.client.get_image(target, context.read()).await?;
@@ -42,9 +42,9 @@ pub async fn run(target: v1::ImageRef, path: &Path, context: &Context) -> Result
         written: &written,
         blobs: HashSet::new(),
     };
-    let bytes = || (written.get().min(image.size_bytes), image.size_bytes);
+    let bytes = || ByteCount { done: written.get().min(image.size_bytes), total: image.size_bytes };
     interrupt.unless(with_bar("downloading layers", bytes, Box::pin(archive.write(&image)))).await?;
-    interrupt.unless(blocking(move || destination.deliver(part, "the image"))).await?;
+    interrupt.unless(blocking_or_fail(move || destination.deliver(part, "the image"))).await?;
     if is_stream {
         return Ok(());
     }
@@ -69,16 +69,16 @@ struct Archive<'a> {
 
 impl Archive<'_> {
     async fn write(mut self, image: &v1::Image) -> Result<(), CliError> {
-        let mut left = vec![image.digest.clone()];
+        let mut pending = vec![image.digest.clone()];
         let mut root_size = None;
         let mut complete = Vec::new();
-        while let Some(digest) = left.pop() {
+        while let Some(digest) = pending.pop() {
             let Some(download) = self.open(&digest).await? else { continue };
             let bytes = download.bytes(MAX_DOCUMENT_BYTES).await?;
             root_size.get_or_insert(bytes.len());
             self.add(&blob_path(&digest), &bytes).await?;
             let document = Document::parse(&bytes, &digest)?;
-            left.extend(document.manifests.into_iter().flatten().map(|child| child.digest));
+            pending.extend(document.manifests.into_iter().flatten().map(|child| child.digest));
             if let Some(config) = document.config {
                 complete.extend(self.add_platform(config, document.layers.unwrap_or_default()).await?);
             }
@@ -99,7 +99,8 @@ impl Archive<'_> {
         self.add("index.json", json!({"schemaVersion": 2, "manifests": [entry]}).to_string().as_bytes())
             .await?;
         self.add("oci-layout", br#"{"imageLayoutVersion":"1.0.0"}"#).await?;
-        self.append(&[0; 2 * BLOCK]).await?;
+        // Two empty blocks end a tar file.
+        self.append(&[0; 2 * BLOCK_BYTES]).await?;
         self.file.flush().await.map_err(unwritable)?;
         self.file.sync_all().await.map_err(unwritable)
     }
@@ -125,13 +126,15 @@ impl Archive<'_> {
         Ok(Some(json!({"Config": blob_path(&config.digest), "Layers": layers})))
     }
 
-    /// `None` if the archive has the blob, or the cluster does not.
+    /// Starts a download, and records the blob as added. `None` if the archive has the blob, or the cluster does not.
     async fn open(&mut self, digest: &str) -> Result<Option<BlobDownload>, CliError> {
         if self.blobs.contains(digest) {
             return Ok(None);
         }
         let download = documents::open(self.client, &self.namespace, digest).await?;
-        self.blobs.extend(download.as_ref().map(|_| digest.to_owned()));
+        if download.is_some() {
+            self.blobs.insert(digest.to_owned());
+        }
         Ok(download)
     }
 
@@ -154,8 +157,8 @@ impl Archive<'_> {
     }
 
     async fn pad(&mut self) -> Result<(), CliError> {
-        let missing = self.written.get().next_multiple_of(BLOCK as u64) - self.written.get();
-        self.append(&[0; BLOCK][..missing as usize]).await
+        let missing = self.written.get().next_multiple_of(BLOCK_BYTES as u64) - self.written.get();
+        self.append(&[0; BLOCK_BYTES][..missing as usize]).await
     }
 
     async fn append(&mut self, bytes: &[u8]) -> Result<(), CliError> {

@@ -4,9 +4,9 @@ use std::io::{self, IsTerminal as _};
 use std::path::{Path, PathBuf};
 
 use sandkeeper_agent::images::{Progress, SavedImages, Stage};
-use sandkeeper_cli_base::blocking::blocking;
+use sandkeeper_cli_base::blocking::blocking_or_fail;
 use sandkeeper_cli_base::error::CliError;
-use sandkeeper_cli_base::output::{warning, with_bar};
+use sandkeeper_cli_base::output::{ByteCount, warning, with_bar};
 use sandkeeper_cli_base::text_file;
 use sandkeeper_client::{Client, v1, versions};
 
@@ -30,10 +30,10 @@ pub async fn import(
     let progress = Progress::default();
     let stage = progress.subscribe();
     let bytes = || match *stage.borrow() {
-        Stage::Fetching { done, total } => (done, total),
-        _ => (0, 0),
+        Stage::Fetching { done, total } => ByteCount { done, total },
+        _ => ByteCount::default(),
     };
-    let read = blocking(move || Ok(SavedImages::read(&file, name.as_deref(), &progress)?));
+    let read = blocking_or_fail(move || Ok(SavedImages::read(&file, name.as_deref(), &progress)?));
     let saved = with_bar(&what, bytes, read).await?;
     for message in &saved.warnings {
         warning(message);

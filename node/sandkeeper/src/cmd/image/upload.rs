@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use futures::{Stream, StreamExt as _, TryStreamExt as _, stream};
 use sandkeeper_agent::images::SavedBlob;
 use sandkeeper_cli_base::error::CliError;
-use sandkeeper_cli_base::output::with_bar;
+use sandkeeper_cli_base::output::{ByteCount, with_bar};
 use sandkeeper_client::{Bytes, Client, UploadError, v1};
 use tokio::task::spawn_blocking;
 
@@ -45,7 +45,8 @@ pub async fn upload(
         client.upload_blob_from(start, move || read(blob, sent))
     });
     let uploads = uploads.buffer_unordered(PARALLEL_UPLOADS).try_collect::<Vec<_>>();
-    match with_bar(what, || (sent.iter().map(|sent| sent.load(Relaxed)).sum(), total), uploads).await {
+    let bytes = || ByteCount { done: sent.iter().map(|sent| sent.load(Relaxed)).sum(), total };
+    match with_bar(what, bytes, uploads).await {
         Ok(_) => Ok(()),
         Err(UploadError::Client(error)) => Err(error.into()),
         Err(error) => Err(CliError::Failed(error.into())),

@@ -2,6 +2,7 @@
 
 use sandkeeper_cli_base::{human, output};
 use sandkeeper_client::v1::{self, BuildLogKind};
+use sandkeeper_system::unix_time;
 
 use crate::cmd::sandbox::get::fields_that_are_set;
 
@@ -26,7 +27,7 @@ pub fn images(images: &[v1::Image], with_namespace: bool) -> String {
             image.name.clone(),
             human::short(image.digest.trim_start_matches("sha256:")),
             human::bytes(image.size_bytes),
-            human::age(image.create_time, human::now_nanos()),
+            human::age(image.create_time, unix_time::now_nanos()),
             shared(image),
         ]
     };
@@ -42,7 +43,7 @@ pub fn image(image: &v1::Image) -> String {
         ("media type", image.media_type.clone()),
         ("size", human::bytes(image.size_bytes)),
         ("shared", shared(image)),
-        ("tagged", human::moment_and_age(image.create_time, human::now_nanos())),
+        ("tagged", human::moment_and_age(image.create_time, unix_time::now_nanos())),
     ])
 }
 
@@ -60,7 +61,7 @@ pub fn builds(builds: &[v1::Build], with_namespace: bool) -> String {
             build.namespace.clone(),
             build.build_id.clone(),
             status(build).to_owned(),
-            human::age(build.create_time, human::now_nanos()),
+            human::age(build.create_time, unix_time::now_nanos()),
             duration(build),
             human::or_none(&build.images.join(",")),
             human::or_none(&build.templates.join(",")),
@@ -85,7 +86,7 @@ pub fn build(build: &v1::Build) -> String {
         ("digest", build.digest.clone()),
         ("agent", build.agent_id.clone()),
         ("sandbox id", build.sandbox_id.clone()),
-        ("created", human::moment_and_age(build.create_time, human::now_nanos())),
+        ("created", human::moment_and_age(build.create_time, unix_time::now_nanos())),
         ("duration", duration(build)),
         ("failure", build.failure.as_ref().map(|failure| failure.message.clone()).unwrap_or_default()),
     ])
@@ -98,7 +99,10 @@ fn status(build: &v1::Build) -> &'static str {
 
 /// How long a build took, or has taken so far.
 pub fn duration(build: &v1::Build) -> String {
-    human::age(build.create_time, if build.finish_time == 0 { human::now_nanos() } else { build.finish_time })
+    human::age(
+        build.create_time,
+        if build.finish_time == 0 { unix_time::now_nanos() } else { build.finish_time },
+    )
 }
 
 /// One line of a build's log.

@@ -210,7 +210,7 @@ fn render(found: &Inspection, data_dir: &Path, namespace: Option<&str>) -> Strin
     if found.history_digest.is_none() {
         "none: this revision lies within a log entry".clone_into(&mut capacity.history_digest);
     }
-    let mut parts = vec![whose(found, data_dir), capacity::summary(&capacity), sandboxes];
+    let mut parts = vec![node_summary(found, data_dir), capacity::summary(&capacity), sandboxes];
     let volumes = found.list_volumes(namespace).volumes;
     let snapshots = found.list_volume_snapshots(namespace).snapshots;
     // Ages are relative to the revision shown.
@@ -225,7 +225,7 @@ fn render(found: &Inspection, data_dir: &Path, namespace: Option<&str>) -> Strin
 }
 
 /// The node's identity, and the range of its log and snapshots.
-fn whose(found: &Inspection, data_dir: &Path) -> String {
+fn node_summary(found: &Inspection, data_dir: &Path) -> String {
     let identity = &found.identity;
     let log = &found.log;
     let number = |number: Option<u64>| number.map_or_else(|| human::NONE.to_owned(), |it| it.to_string());

@@ -7,7 +7,7 @@ use sandkeeper_cli_base::context::Globals;
 use sandkeeper_cli_base::error::CliError;
 use sandkeeper_cli_base::human;
 use sandkeeper_cli_base::interrupt::Interrupt;
-use sandkeeper_cli_base::output::{self, Output, with_bar};
+use sandkeeper_cli_base::output::{self, ByteCount, Output, with_bar};
 use sandkeeper_control::inspect::{InspectError, Verification, VerifiedFiles, VerifyProgress, verify};
 use serde::Serialize;
 use tokio::task::spawn_blocking;
@@ -34,7 +34,11 @@ async fn read(data_dir: &Path) -> Result<Verification, CliError> {
     let cancelled = cancel.clone();
     let reading = spawn_blocking(move || verify(&dir, &for_task, &cancelled));
     let what = format!("reading {}", data_dir.display());
-    let reading = with_bar(&what, || progress.get(), reading);
+    let bytes = || {
+        let (done, total) = progress.get();
+        ByteCount { done, total }
+    };
+    let reading = with_bar(&what, bytes, reading);
     tokio::pin!(reading);
     let read = tokio::select! {
         read = &mut reading => read,

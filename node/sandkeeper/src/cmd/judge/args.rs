@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use clap::builder::NonEmptyStringValueParser;
 use clap::{Args, ValueEnum};
-use sandkeeper_cli_base::parse;
+use sandkeeper_cli_base::parse::{self, ParseError};
 use sandkeeper_client::v1;
 
 /// Judge solutions against a problem package or a directory of tests
@@ -51,7 +51,7 @@ pub struct JudgeArgs {
     pub(super) compiler_option: Vec<String>,
     /// Template that has the compilers
     #[arg(long, value_name = "[NAMESPACE/]NAME", default_value = "judge", value_parser = parse::template)]
-    pub(super) template: (String, String),
+    pub(super) template: v1::TemplateRef,
     /// Image to use instead of a template
     #[arg(long, conflicts_with = "template", value_parser = NonEmptyStringValueParser::new())]
     pub(super) image: Option<String>,
@@ -199,16 +199,16 @@ impl From<Comparison> for v1::Comparison {
 }
 
 /// The API reads a limit of 0 as the default, so 0 is rejected here.
-fn size(text: &str) -> Result<u64, String> {
-    Some(parse::size(text)?).filter(|size| *size > 0).ok_or_else(|| "the limit must be above 0".to_owned())
+fn size(text: &str) -> Result<u64, ParseError> {
+    Some(parse::size(text)?).filter(|size| *size > 0).ok_or_else(|| "the limit must be above 0".into())
 }
 
-fn points(text: &str) -> Result<f64, String> {
+fn points(text: &str) -> Result<f64, ParseError> {
     let points = text.parse().ok().filter(|points: &f64| points.is_finite() && *points >= 0.0);
-    points.ok_or_else(|| "the points must be a number of at least 0".to_owned())
+    points.ok_or_else(|| "the points must be a number of at least 0".into())
 }
 
-fn group(text: &str) -> Result<(String, f64), String> {
+fn group(text: &str) -> Result<(String, f64), ParseError> {
     let (prefix, number) = parse::pair(text)?;
     Ok((prefix, points(&number)?))
 }

@@ -3,7 +3,6 @@
 //! Each distinct file is stored once, and a test that occurs several times with the same flags runs once.
 
 use std::collections::{BTreeMap, HashMap};
-use std::fmt::Write as _;
 use std::fs::File;
 use std::io::{BufWriter, Seek as _, SeekFrom, Write as _};
 use std::ops::Range;
@@ -101,8 +100,15 @@ impl Store {
     }
 }
 
-/// Returns the cases, and the blobs that they refer to by digest. The same tests give the same blobs. This blocks.
-pub fn load(problem: &Problem, convert: bool) -> Result<(Vec<v1::JobCase>, BTreeMap<String, SavedBlob>)> {
+/// The tests, as a job takes them.
+pub struct TestData {
+    pub cases: Vec<v1::JobCase>,
+    /// The blobs that the cases refer to, by digest.
+    pub blobs: BTreeMap<String, SavedBlob>,
+}
+
+/// Reads the tests. The same tests give the same blobs. This blocks.
+pub fn load(problem: &Problem, convert: bool) -> Result<TestData> {
     let mut store = Store {
         file: Arc::new(tempfile::tempfile().context("cannot create a temporary file; set TMPDIR")?),
         convert,
@@ -138,10 +144,12 @@ pub fn load(problem: &Problem, convert: bool) -> Result<(Vec<v1::JobCase>, BTree
         let identity = |stored: &Stored| if problem.merges_copies { stored.content } else { stored.file };
         let key = (own.iter().map(identity).collect::<Vec<_>>(), &test.case.checker_args);
         let first = *first_cases.entry(key).or_insert(cases.len());
-        let test_id = cases.get_mut(first).map_or(0, |earlier| {
-            earlier.test_id = first as u32 + 1;
-            earlier.test_id
-        });
+        // A repeated test and its first case share an ID, which is that case's position from 1.
+        let mut test_id = 0;
+        if let Some(earlier) = cases.get_mut(first) {
+            test_id = first as u32 + 1;
+            earlier.test_id = test_id;
+        }
         // Older clusters need the data in each case, so only a job that would be too large leaves it out.
         let is_link = first < cases.len() && problem.tests.len() > MAX_TESTS;
         let mut own = own.iter().filter(|_| !is_link).map(|stored| data[stored.content].clone());
@@ -154,7 +162,7 @@ pub fn load(problem: &Problem, convert: bool) -> Result<(Vec<v1::JobCase>, BTree
     }
     let count = first_cases.len();
     ensure!(count <= MAX_TESTS, "{count} distinct tests exceed the limit of {MAX_TESTS}");
-    Ok((cases, blobs))
+    Ok(TestData { cases, blobs })
 }
 
 fn read(file: &File, range: Range<u64>) -> Result<Vec<u8>> {
@@ -165,12 +173,11 @@ fn read(file: &File, range: Range<u64>) -> Result<Vec<u8>> {
 
 fn digest(file: &File, range: Range<u64>) -> Result<String> {
     let mut hash = aws_lc_rs::digest::Context::new(&SHA256);
-    let mut digest = "sha256:".to_owned();
+
     for start in range.clone().step_by(READ_BYTES as usize) {
         hash.update(&read(file, start..range.end.min(start + READ_BYTES))?);
     }
-    hash.finish().as_ref().iter().try_for_each(|byte| write!(digest, "{byte:02x}"))?;
-    Ok(digest)
+    Ok(format!("sha256:{}", hex::encode(hash.finish())))
 }
 
 #[cfg(test)]
@@ -196,7 +203,7 @@ mod tests {
             let tests =
                 [("first", "x"), ("copy", "x"), ("other", "x"), ("link", "x"), ("link", "y")].map(test);
             let problem = Problem { tests: tests.into(), merges_copies, ..Problem::default() };
-            let (cases, blobs) = load(&problem, true).unwrap();
+            let TestData { cases, blobs } = load(&problem, true).unwrap();
             assert_eq!(cases.iter().map(|case| case.test_id).collect::<Vec<_>>(), expected);
             let offsets = cases.iter().map(|case| case.stdin.clone().unwrap().blob.unwrap().offset);
             assert_eq!(offsets.collect::<Vec<_>>(), [0, 0, 200_000, 0, 0]);

@@ -6,7 +6,7 @@ use std::time::Duration;
 use sandkeeper_cli_base::context::Context;
 use sandkeeper_cli_base::error::CliError;
 use sandkeeper_client::v1::{self, CaseStatus, JobStatus};
-use sandkeeper_problems::grading::{Answers, Grade, Stop};
+use sandkeeper_problems::grading::{Answers, Grade, GraderFailure, Stop};
 use sandkeeper_problems::problem::MAX_TESTS;
 
 use super::plan::Plan;
@@ -24,6 +24,7 @@ pub async fn grade(context: &Context, plan: &Plan, jobs: Vec<&mut v1::Job>) -> R
     // Each round settles at least one more group of each job.
     while !pending.is_empty() {
         let mut questions = BTreeSet::new();
+        // This grades each job in place, and keeps those that still need an answer.
         pending.retain_mut(|job| {
             let status = job.status();
             let Some(result) = &mut job.result else { return false };
@@ -63,7 +64,7 @@ async fn ask(
     context: &Context,
     plan: &Plan,
     questions: &[String],
-) -> Result<Vec<Result<Grade, String>>, CliError> {
+) -> Result<Vec<Result<Grade, GraderFailure>>, CliError> {
     let grader = plan.grader.clone().unwrap_or_default();
     let case = |question: &String| v1::JobCase {
         stdin: Some(v1::JobData { content: question.clone().into(), blob: None }),
@@ -86,7 +87,7 @@ async fn ask(
         }
         _ => Err(format!("the grader cannot run: {}", job.reason)),
     };
-    Ok((0..questions.len()).map(answer).collect())
+    Ok((0..questions.len()).map(|index| answer(index).map_err(GraderFailure)).collect())
 }
 
 fn read_answer(run: &v1::CaseResult) -> Result<Grade, String> {

@@ -9,7 +9,7 @@ use futures::{StreamExt as _, stream};
 use sandkeeper_cli_base::context::Context;
 use sandkeeper_cli_base::error::CliError;
 use sandkeeper_cli_base::interrupt::Interrupt;
-use sandkeeper_cli_base::output::{note, warning, with_steps};
+use sandkeeper_cli_base::output::{ByteCount, Step, note, warning, with_steps};
 use sandkeeper_client::v1::{self, JobStatus};
 use sandkeeper_client::{Client, Code, Reason};
 use tokio::time::{Instant, sleep, timeout};
@@ -123,13 +123,18 @@ async fn run_all(
                     }
                 },
             };
+            // The loop continues, so that every run can delete its job.
             failure.get_or_insert(error);
             batch.stop.cancel();
         }
     };
     let count =
         || if total > 1 { format!(" ({} of {total} solutions done)", done.get()) } else { String::new() };
-    with_steps(|| (batch.step.borrow().clone() + &count(), (0, 0)), Box::pin(all)).await
+    with_steps(
+        || Step { what: batch.step.borrow().clone() + &count(), bytes: ByteCount::default() },
+        Box::pin(all),
+    )
+    .await
 }
 
 struct Batch<'a> {
@@ -209,7 +214,10 @@ async fn wait(client: &Client, mut job: v1::Job, step: &RefCell<String>) -> Resu
             _ => return Ok(job),
         });
         match client.get_job(v1::GetJobRequest { job_id: job.job_id.clone(), wait: true, read: None }).await {
-            Ok(found) => (job, last_response) = (found.job.unwrap_or_default(), Instant::now()),
+            Ok(found) => {
+                job = found.job.unwrap_or_default();
+                last_response = Instant::now();
+            }
             Err(error) => match error.code() {
                 Some(Code::NotFound) => return Err(anyhow!("job {} was deleted", job.job_id).into()),
                 Some(Code::Unauthenticated | Code::PermissionDenied) => return Err(error.into()),

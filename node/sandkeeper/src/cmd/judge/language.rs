@@ -70,27 +70,34 @@ pub fn read_with_headers(path: &Path, languages: &Languages) -> Result<Source> {
     Ok(source)
 }
 
-/// Returns the files for a job, and `language` with the commands for them.
-pub fn arrange(
-    mut source: Source,
-    language: &Language,
-    included: Option<&Source>,
-) -> Result<(Vec<v1::JobFile>, Language)> {
+/// A program, as a job takes it.
+pub struct Arranged {
+    pub files: Vec<v1::JobFile>,
+    /// Its language, with the commands for these files.
+    pub language: Language,
+}
+
+/// Adds the `included` files, names the sources as `language` expects, and finds the main file.
+pub fn arrange(mut source: Source, language: &Language, included: Option<&Source>) -> Result<Arranged> {
     let is_source = |path: &str| language.extensions.iter().any(|known| known == extension(path));
     let adds_sources = included.iter().flat_map(|other| &other.files).any(|file| is_source(&file.path));
     // Node.js recognizes a module by its extension.
     if !source.is_directory && !adds_sources && extension(&source.files[0].path) != "mjs" {
         source.files[0].path.clone_from(&language.source_file);
-        included.inspect(|other| source.include(other));
-        return Ok((source.files, language.clone()));
+        if let Some(other) = included {
+            source.include(other);
+        }
+        return Ok(Arranged { files: source.files, language: language.clone() });
     }
     if !source.is_directory && !is_source(&source.files[0].path) {
         source.files[0].path = format!("solution.{}", extension(&language.source_file));
     }
-    included.inspect(|other| source.include(other));
+    if let Some(other) = included {
+        source.include(other);
+    }
     let mut sources: Vec<_> =
         source.files.iter().map(|file| file.path.as_str()).filter(|path| is_source(path)).collect();
-    let named = |stem: &str| {
+    let position_of = |stem: &str| {
         let is_named =
             |path: &&str| path.rsplit_once('.').is_some_and(|(own, _)| own.eq_ignore_ascii_case(stem));
         sources.iter().position(|path| *path == stem || is_named(path))
@@ -105,11 +112,13 @@ pub fn arrange(
         drivers.map(|file| file.path.as_str()).filter(|path| is_main(path)).min_by_key(|path| path.len());
     let main = match driver.or(source.main_file.as_deref()) {
         // Java's entry point is a class, whose package need not be a directory.
-        Some(main) if language.compiles_all => named(main).or_else(|| named(extension(main))),
-        Some(main) => Some(named(main).with_context(|| format!("{} has no main file {main}", source.name))?),
+        Some(main) if language.compiles_all => position_of(main).or_else(|| position_of(extension(main))),
+        Some(main) => {
+            Some(position_of(main).with_context(|| format!("{} has no main file {main}", source.name))?)
+        }
         None => ["__main__", "main", "src/main", &language.source_file]
             .into_iter()
-            .find_map(named)
+            .find_map(position_of)
             .or_else(|| sources.iter().position(|path| is_main(path))),
     };
     ensure!(!sources.is_empty(), "{} has no file in {}", source.name, language.name);
@@ -119,5 +128,5 @@ pub fn arrange(
     sources.swap(0, main.unwrap_or(0));
     // A name must not pass for an option.
     let language = language.with_sources(&sources.iter().map(|path| format!("./{path}")).collect::<Vec<_>>());
-    Ok((source.files, language))
+    Ok(Arranged { files: source.files, language })
 }

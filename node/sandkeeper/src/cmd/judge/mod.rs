@@ -19,7 +19,7 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 pub use args::JudgeArgs;
-use sandkeeper_cli_base::blocking::blocking;
+use sandkeeper_cli_base::blocking::blocking_or_fail;
 use sandkeeper_cli_base::context::Context;
 use sandkeeper_cli_base::error::CliError;
 use sandkeeper_cli_base::output::{note, with_progress};
@@ -37,9 +37,10 @@ type Jobs = BTreeMap<usize, v1::Job>;
 
 pub async fn run(args: Box<JudgeArgs>, context: &Context) -> Result<(), CliError> {
     let shows_tests = args.solutions.len() == 1 && (args.problem.is_none() || context.output.is_table());
-    let mut plan = with_progress("reading the tests", blocking(move || plan::load(&args))).await?;
+    let mut plan = with_progress("reading the tests", blocking_or_fail(move || plan::load(&args))).await?;
     let blobs = std::mem::take(&mut plan.blobs);
     Box::pin(upload(&context.client, &context.namespace(), "uploading the tests", blobs)).await?;
+    // Leave out the optional fields that an older cluster does not support.
     if plan.task.package_field().is_some() && !context.client.has_version(versions::LINKED_TESTS).await? {
         plan.task.cases.iter_mut().for_each(|case| case.test_id = 0);
         plan.task
@@ -101,12 +102,12 @@ async fn derive_limit(
         if let Some((index, job)) = jobs.iter().find(|(_, job)| job.status() == v1::JobStatus::Failed) {
             return format!("cannot measure {}: {}", plan.entries[*index].name, job.reason);
         }
-        for (index, job) in jobs.iter().take(1) {
+        if let Some((index, job)) = jobs.first_key_value() {
             note(format!("{}: {}", plan.entries[*index].name, view::verdict(job)));
         }
         "the package has no time limit, and no accepted solution from which to derive one; pass --cpu-time-limit".to_owned()
     })?;
-    let limit = rule.of(slowest);
+    let limit = rule.limit_for(slowest);
     note(format!(
         "The time limit is {limit:?}, because {name} takes {slowest:.0?}. --cpu-time-limit sets another."
     ));

@@ -9,7 +9,7 @@ use sandkeeper_cli_base::output::{self, Output, note};
 use sandkeeper_client::v1::{self, CaseStatus, JobStatus};
 use serde::Serialize;
 
-use super::plan::Entry;
+use super::plan::{Entry, ProgramError};
 use super::view;
 
 #[derive(Serialize)]
@@ -49,7 +49,10 @@ pub fn report(
             verdict: job.as_ref().map_or_else(|| "skipped".to_owned(), view::verdict),
             expected: &entry.expected.label,
             as_expected: job.as_ref().and_then(|_| entry.expected.is_met(&result, tests)),
-            detail: entry.program.as_ref().err().cloned().unwrap_or_else(|| detail(&result, tests)),
+            detail: match &entry.program {
+                Ok(_) => detail(&result, tests),
+                Err(ProgramError(why)) => why.clone(),
+            },
             job: job.as_ref().filter(|_| !output.is_table()).map(Shown::new).transpose()?,
         };
         rows.push(vec![

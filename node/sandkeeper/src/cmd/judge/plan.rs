@@ -16,7 +16,7 @@ use sandkeeper_problems::problem::{DerivedTime, Jury, Problem, Solution};
 use sandkeeper_problems::source::{PYTHON, Source};
 
 use super::args::JudgeArgs;
-use super::language::{PYPY, arrange, language_of};
+use super::language::{Arranged, PYPY, arrange, language_of};
 use super::{data, directory};
 
 const DEFAULT_CPU_TIME: Duration = Duration::from_secs(2);
@@ -25,6 +25,7 @@ const COMPILER_MEMORY: u64 = 512 << 20;
 /// Each solution gets the included files. This bounds their names and records for all solutions together.
 const MAX_INCLUDED_BYTES: usize = 32 << 20;
 
+/// Everything that the jobs of one command need.
 pub struct Plan {
     /// The name of each case.
     pub tests: Vec<String>,
@@ -51,7 +52,7 @@ pub struct Entry {
     pub name: String,
     pub expected: Expectation,
     /// Its files and commands, or why it cannot run.
-    pub program: Result<v1::JobProgram, String>,
+    pub program: Result<v1::JobProgram, ProgramError>,
     /// Replaces a program for PyPy if the image lacks that.
     pub with_cpython: Option<v1::JobProgram>,
     /// It runs with CPython, although its judge would use PyPy.
@@ -59,6 +60,9 @@ pub struct Entry {
     /// Otherwise it serves only to derive the time limit.
     pub is_shown: bool,
 }
+
+/// Why a package's solution cannot run.
+pub struct ProgramError(pub String);
 
 /// The ways to run a solution.
 struct Programs {
@@ -70,7 +74,7 @@ impl Entry {
     fn new(
         source: Source,
         expected: Expectation,
-        mut programs: Result<Programs, String>,
+        mut programs: Result<Programs, ProgramError>,
         is_shown: bool,
     ) -> Self {
         Self {
@@ -109,11 +113,12 @@ pub fn load(args: &JudgeArgs) -> Result<Plan> {
     );
     let is_graded = problem.grading.is_some();
     let mut entries = Vec::new();
+    // A package's solution that cannot run is only skipped. For one that the user has named, that is an error.
     for Solution { mut source, expected } in own {
         source.cpp_standard = source.cpp_standard.or(problem.cpp_standard);
         let programs = match language_of(&source, &languages) {
-            Ok(_) => builder.programs(&source, &[]).map_err(|error| format!("{error:#}")),
-            Err(_) => Err("its language is not supported, or is ambiguous".to_owned()),
+            Ok(_) => builder.programs(&source, &[]).map_err(|error| ProgramError(format!("{error:#}"))),
+            Err(_) => Err(ProgramError("its language is not supported, or is ambiguous".to_owned())),
         };
         entries.push(Entry::new(source, Expectation { is_graded, ..expected }, programs, given.is_empty()));
     }
@@ -141,7 +146,7 @@ pub fn load(args: &JudgeArgs) -> Result<Plan> {
         entry.is_shown || (matches!(time, TimeLimit::Derived(_)) && is_timed)
     };
     let needs_pypy = entries.iter().filter(is_run).any(|entry| entry.with_cpython.is_some());
-    let (cases, blobs) = data::load(&problem, !args.binary)?;
+    let data::TestData { cases, blobs } = data::load(&problem, !args.binary)?;
     Ok(Plan {
         tests,
         blobs,
@@ -188,7 +193,8 @@ fn sandbox(args: &JudgeArgs, memory: u64) -> v1::CreateSandboxRequest {
         sandbox.image.clone_from(image);
         sandbox.set_network(v1::NetworkMode::None);
     } else {
-        (sandbox.template_namespace, sandbox.template) = args.template.clone();
+        sandbox.template_namespace.clone_from(&args.template.namespace);
+        sandbox.template.clone_from(&args.template.name);
     }
     sandbox
 }
@@ -277,7 +283,7 @@ impl Builder<'_> {
         if language.extensions.is_empty() {
             language.extensions.clone_from(&family.extensions);
         }
-        let (files, language) = arrange(source.clone(), &language, included)?;
+        let Arranged { files, language } = arrange(source.clone(), &language, included)?;
         let compile = compile_command(&language, source.cpp_standard, options);
         ensure!(
             compile.is_some() || options.is_empty(),
@@ -304,7 +310,8 @@ impl Builder<'_> {
                 vec!["./run".to_owned()],
             )
         } else {
-            let (files, language) = arrange(source.clone(), language_of(source, self.languages)?, None)?;
+            let Arranged { files, language } =
+                arrange(source.clone(), language_of(source, self.languages)?, None)?;
             (
                 files,
                 compile_command(&language, source.cpp_standard.or(self.problem.cpp_standard), &[]),

@@ -63,7 +63,8 @@ fn decimal(points: f64) -> String {
 
 /// Leaves the column SCORE out if it is empty.
 pub fn table(header: &[&str], mut rows: Vec<Vec<String>>) -> String {
-    let (mut header, column) = (header.to_vec(), header.iter().position(|name| *name == "SCORE"));
+    let column = header.iter().position(|name| *name == "SCORE");
+    let mut header = header.to_vec();
     if let Some(column) = column.filter(|column| rows.iter().all(|row| row[*column].is_empty())) {
         header.remove(column);
         for row in &mut rows {

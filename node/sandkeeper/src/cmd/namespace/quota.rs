@@ -5,6 +5,7 @@ use clap::builder::NonEmptyStringValueParser;
 use clap::{Args, Subcommand, ValueEnum};
 use sandkeeper_cli_base::context::Context;
 use sandkeeper_cli_base::error::CliError;
+use sandkeeper_cli_base::parse::ParseError;
 use sandkeeper_cli_base::{output, parse};
 use sandkeeper_client::v1;
 
@@ -157,7 +158,7 @@ enum Limit {
     AtMost(u64),
 }
 
-fn limit(amount: fn(&str) -> Result<u64, String>) -> impl Fn(&str) -> Result<Limit, String> + Clone {
+fn limit(amount: fn(&str) -> Result<u64, ParseError>) -> impl Fn(&str) -> Result<Limit, ParseError> + Clone {
     move |text| if text == "unlimited" { Ok(Limit::Unlimited) } else { amount(text).map(Limit::AtMost) }
 }
 
@@ -166,18 +167,18 @@ fn removes_rule(text: &str) -> bool {
     matches!(text, "unlimited" | "none")
 }
 
-fn rule(amount: fn(&str) -> Result<u64, String>) -> impl Fn(&str) -> Result<Limit, String> + Clone {
+fn rule(amount: fn(&str) -> Result<u64, ParseError>) -> impl Fn(&str) -> Result<Limit, ParseError> + Clone {
     move |text| match (!removes_rule(text)).then(|| amount(text)).transpose()? {
         None => Ok(Limit::Unlimited),
-        Some(0) => Err("it must be more than 0; `none` removes the rule".to_owned()),
+        Some(0) => Err("it must be more than 0; `none` removes the rule".into()),
         Some(amount) => Ok(Limit::AtMost(amount)),
     }
 }
 
-fn seconds(text: &str) -> Result<u64, String> {
+fn seconds(text: &str) -> Result<u64, ParseError> {
     let duration = parse::duration(text)?;
     let whole = (duration.subsec_nanos() == 0).then_some(duration.as_secs());
-    whole.ok_or_else(|| format!("`{text}` is not a whole number of seconds"))
+    whole.ok_or_else(|| format!("`{text}` is not a whole number of seconds").into())
 }
 
 /// Runs the subcommand.

@@ -47,9 +47,9 @@ fn limit(limit: Option<u64>, show: fn(u64) -> String) -> String {
 
 /// A row whose cells are `USED/LIMIT`. The default quota has only limits.
 fn totals(quota: &v1::Quota) -> Vec<String> {
-    let cell = |used: u64, most: Option<u64>, show: fn(u64) -> String| {
-        let most = limit(most, show);
-        if quota.namespace.is_empty() { most } else { format!("{}/{most}", show(used)) }
+    let cell = |used: u64, max: Option<u64>, show: fn(u64) -> String| {
+        let max = limit(max, show);
+        if quota.namespace.is_empty() { max } else { format!("{}/{max}", show(used)) }
     };
     let used = quota.used.unwrap_or_default();
     let limits = quota.limits.unwrap_or_default();

@@ -15,7 +15,7 @@ use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
 pub use self::probe::{Given, Responder, reason};
-pub use self::survey::{NodeResponse, Survey};
+pub use self::survey::{NodeError, NodeResponse, Survey};
 
 /// A balancer may send each call to another node, so a call is repeated up to this many times to reach the right one.
 const BALANCER_TRIES: usize = 10;
@@ -44,16 +44,16 @@ pub async fn ask<T: Attributed>(
     timeout: Duration,
     call: impl AsyncFn(&Client) -> Result<T, ClientError>,
 ) -> Vec<NodeResponse<T>> {
-    let first = CancellationToken::new();
+    let first_response = CancellationToken::new();
     let ask_one = async |node: &NodeResponse<Responder>| {
         let too_late = async {
-            first.cancelled().await;
+            first_response.cancelled().await;
             sleep(timeout).await;
         };
         let result = match &node.result {
             Ok(node) => tokio::select! {
-                result = from(node, &call) => result.inspect(|_| first.cancel()),
-                () = too_late => Err(probe::no_response(timeout)),
+                result = call_node(node, &call) => result.inspect(|_| first_response.cancel()),
+                () = too_late => Err(NodeError(probe::no_response(timeout))),
             },
             Err(why) => Err(why.clone()),
         };
@@ -63,19 +63,19 @@ pub async fn ask<T: Attributed>(
 }
 
 /// Returns the response of `node` itself.
-async fn from<T: Attributed>(
+async fn call_node<T: Attributed>(
     node: &Responder,
     call: &impl AsyncFn(&Client) -> Result<T, ClientError>,
-) -> Result<T, String> {
+) -> Result<T, NodeError> {
     let mut responder = String::new();
     for _ in 0..BALANCER_TRIES {
-        let response = call(&node.client).await.map_err(|error| reason(&error))?;
+        let response = call(&node.client).await.map_err(|error| NodeError(reason(&error)))?;
         responder = response.header().map(|header| header.node.clone()).unwrap_or_default();
         if responder == node.name() {
             return Ok(response);
         }
     }
-    Err(format!("{responder} responded instead"))
+    Err(NodeError(format!("{responder} responded instead")))
 }
 
 /// The JSON form of a response.
@@ -91,10 +91,10 @@ pub struct ShownResponse {
 
 /// The JSON form of the responses. Each has either an `answer` or an `error`.
 pub fn shown<M: prost::Name>(responses: &[NodeResponse<M>]) -> Result<Vec<ShownResponse>, CliError> {
-    let one = |response: &NodeResponse<M>| {
+    let show = |response: &NodeResponse<M>| {
         let answer = response.result.as_ref().ok().map(Shown::new).transpose()?;
-        let error = response.result.as_ref().err().cloned();
+        let error = response.result.as_ref().err().map(NodeError::to_string);
         Ok(ShownResponse { node: response.name.clone(), server: response.server.clone(), answer, error })
     };
-    responses.iter().map(one).collect()
+    responses.iter().map(show).collect()
 }

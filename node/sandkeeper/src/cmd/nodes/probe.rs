@@ -70,20 +70,21 @@ impl Given {
         let client = context.client.clone();
         let deadline = context.client.deadline();
         let mut timeout = (deadline / DEADLINE_SHARE).max(NODE_TIMEOUT).min(deadline);
-        let patient = AbortOnDropHandle::new(tokio::spawn(async move { client.status().await }));
+        let with_full_deadline = AbortOnDropHandle::new(tokio::spawn(async move { client.status().await }));
         let mut probes = all(&context.client, context.client.servers(), timeout).await;
         if probes.iter().all(|probe| probe.result.is_err()) {
             // The nodes may be starting, or the link may be slow. Wait for them as any other command would.
-            patient.await.map_err(anyhow::Error::from)??;
+            with_full_deadline.await.map_err(anyhow::Error::from)??;
             if probes.iter().any(|probe| matches!(probe.result, Err(ClientError::Deadline { .. }))) {
                 timeout = deadline;
             }
             probes = all(&context.client, context.client.servers(), timeout).await;
         }
-        if probes.iter().all(|probe| probe.result.is_err())
-            && let Some(Probe { result: Err(error), .. }) = probes.pop()
-        {
-            return Err(error.into());
+        if probes.iter().all(|probe| probe.result.is_err()) {
+            let last = probes.pop();
+            if let Some(Probe { result: Err(error), .. }) = last {
+                return Err(error.into());
+            }
         }
         let mut ids = probes.iter().flat_map(|probe| &probe.result).map(|node| &node.status.cluster_id);
         let cluster_id = ids.find(|id| !id.is_empty()).cloned().unwrap_or_default();
@@ -111,7 +112,7 @@ impl Given {
 pub fn stray(address: &str, node: &Responder, cluster_id: &str) -> Problem {
     let message =
         format!("{address} in --servers is not a member: it leads to {}.", node.describe(cluster_id));
-    Problem::of_node(Kind::WrongNode, address, message)
+    Problem::for_node(Kind::WrongNode, address, message)
 }
 
 /// Asks the addresses concurrently, with the credentials of `client`. A refused connection fails at once.

@@ -48,11 +48,11 @@ pub struct Problem {
 }
 
 impl Problem {
-    pub fn of_cluster(kind: Kind, message: impl Into<String>) -> Self {
+    pub fn for_cluster(kind: Kind, message: impl Into<String>) -> Self {
         Self { kind, node: String::new(), message: message.into() }
     }
 
-    pub fn of_node(kind: Kind, node: &str, message: String) -> Self {
+    pub fn for_node(kind: Kind, node: &str, message: String) -> Self {
         Self { kind, node: node.to_owned(), message }
     }
 }

@@ -4,6 +4,7 @@
 //! counts as reached only if a response carries its node ID, whichever address that response came from.
 
 use std::collections::BTreeSet;
+use std::fmt;
 use std::time::Duration;
 
 use sandkeeper_cli_base::context::Context;
@@ -24,7 +25,17 @@ pub struct NodeResponse<T> {
     /// Its name, or its address if there is no cluster yet.
     pub name: String,
     /// The response, or why there is none.
-    pub result: Result<T, String>,
+    pub result: Result<T, NodeError>,
+}
+
+/// Why a node has given no response, in one line.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct NodeError(pub String);
+
+impl fmt::Display for NodeError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.0)
+    }
 }
 
 /// Every member of the cluster, including those that are not in `--servers`.
@@ -46,12 +57,13 @@ impl Survey {
         let given = found.probes.len();
         for _ in 0..ROUNDS {
             let addresses = members(&found).iter().map(|member| member.api_address.as_str());
-            let unasked: BTreeSet<_> = addresses.filter(|address| at(&found, address).is_none()).collect();
+            let unasked: BTreeSet<_> =
+                addresses.filter(|address| probe_at(&found, address).is_none()).collect();
             context.warn_of_plain_token(unasked.iter().copied());
             let probes = probe::all(&context.client, unasked, found.timeout).await;
             found.probes.extend(probes);
         }
-        Ok(Self::of(&found, given))
+        Ok(Self::from_probes(&found, given))
     }
 
     /// Fails if the nodes named no members because the caller may not see them.
@@ -68,7 +80,7 @@ impl Survey {
     }
 
     /// The first `given` probes are those of `--servers`.
-    fn of(found: &Given, given: usize) -> Self {
+    fn from_probes(found: &Given, given: usize) -> Self {
         let mut members = members(found).to_vec();
         let given = &found.probes[..given];
         members.sort_by(|a, b| a.name.cmp(&b.name));
@@ -84,7 +96,7 @@ impl Survey {
         if !has_cluster {
             let message = "there is no cluster yet: the nodes are waiting for their peers (see --join and \
                 --bootstrap-expect).";
-            survey.problems.push(Problem::of_cluster(Kind::NoCluster, message));
+            survey.problems.push(Problem::for_cluster(Kind::NoCluster, message));
         }
         survey
     }
@@ -93,12 +105,12 @@ impl Survey {
         let name = &member.name;
         let address = &member.api_address;
         // The member's own address comes first, because a given one may be a balancer.
-        let reached = at(found, address).into_iter().chain(&found.probes).find_map(|probe| {
-            let node = probe.result.as_ref().ok().filter(|node| is(node, member, found))?;
+        let reached = probe_at(found, address).into_iter().chain(&found.probes).find_map(|probe| {
+            let node = probe.result.as_ref().ok().filter(|node| is_member(node, member, found))?;
             Some((probe.address.clone(), Ok(node.clone())))
         });
-        let fault = match at(found, address).map(|probe| &probe.result) {
-            Some(Ok(node)) if is(node, member, found) => None,
+        let problem = match probe_at(found, address).map(|probe| &probe.result) {
+            Some(Ok(node)) if is_member(node, member, found) => None,
             Some(Ok(node)) => {
                 Some((Kind::WrongNode, format!("{} responded instead", node.describe(&found.cluster_id))))
             }
@@ -108,15 +120,15 @@ impl Survey {
             Some(Err(error)) => Some((Kind::Unreachable, probe::reason(error))),
             None => Some((Kind::Unreachable, "it has only just joined".to_owned())),
         };
-        if let Some((kind, why)) = &fault {
+        if let Some((kind, why)) = &problem {
             let message = match kind {
                 Kind::Unreachable => format!("{name} did not respond at {address}: {why}."),
                 _ => format!("{name} advertises {address}: {why}. Check its --advertise-api."),
             };
-            self.problems.push(Problem::of_node(*kind, name, message));
+            self.problems.push(Problem::for_node(*kind, name, message));
         }
-        let why = fault.map(|(_, why)| why).unwrap_or_default();
-        let (server, result) = reached.unwrap_or_else(|| (address.clone(), Err(why)));
+        let why = problem.map(|(_, why)| why).unwrap_or_default();
+        let (server, result) = reached.unwrap_or_else(|| (address.clone(), Err(NodeError(why))));
         self.nodes.push(NodeResponse { server, name: name.clone(), result });
     }
 
@@ -127,9 +139,9 @@ impl Survey {
         match &result {
             Err(why) => {
                 let message = format!("{address} in --servers did not respond: {why}.");
-                self.problems.push(Problem::of_node(Kind::Unreachable, address, message));
+                self.problems.push(Problem::for_node(Kind::Unreachable, address, message));
             }
-            Ok(node) if self.has_cluster && !members.iter().any(|member| is(node, member, found)) => {
+            Ok(node) if self.has_cluster && !members.iter().any(|member| is_member(node, member, found)) => {
                 self.problems.push(probe::stray(address, node, &found.cluster_id));
             }
             Ok(_) => {}
@@ -137,7 +149,7 @@ impl Survey {
         if !self.has_cluster {
             let server = address.clone();
             let name = address.clone();
-            self.nodes.push(NodeResponse { server, name, result: result.cloned() });
+            self.nodes.push(NodeResponse { server, name, result: result.cloned().map_err(NodeError) });
         }
     }
 }
@@ -150,11 +162,11 @@ fn members(found: &Given) -> &[v1::Member] {
     newest.map_or(&[], |status| &status.members)
 }
 
-fn at<'a>(found: &'a Given, address: &str) -> Option<&'a Probe> {
+fn probe_at<'a>(found: &'a Given, address: &str) -> Option<&'a Probe> {
     found.probes.iter().find(|probe| probe.address == address)
 }
 
-fn is(node: &Responder, member: &v1::Member, found: &Given) -> bool {
+fn is_member(node: &Responder, member: &v1::Member, found: &Given) -> bool {
     node.status.node_id == member.node_id && !node.is_foreign(&found.cluster_id)
 }
 
@@ -188,7 +200,8 @@ mod tests {
     type Reached = Vec<(String, bool)>;
 
     fn survey(probes: Vec<Probe>) -> (Reached, Vec<(Kind, String)>) {
-        let survey = Survey::of(&Given { probes, cluster_id: "ours".to_owned(), timeout: Duration::ZERO }, 1);
+        let survey =
+            Survey::from_probes(&Given { probes, cluster_id: "ours".to_owned(), timeout: Duration::ZERO }, 1);
         (
             survey.nodes.into_iter().map(|node| (node.name, node.result.is_ok())).collect(),
             survey.problems.into_iter().map(|problem| (problem.kind, problem.node)).collect(),

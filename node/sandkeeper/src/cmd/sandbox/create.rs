@@ -108,7 +108,7 @@ pub async fn run(args: CreateArgs, context: &Context) -> Result<(), CliError> {
     };
     let client = match mode {
         Mode::Fast => context.client.clone(),
-        Mode::Strong => context.client_with_deadline(STRONG_DEADLINE + spec.waits_for_capacity()),
+        Mode::Strong => context.client_with_deadline(STRONG_DEADLINE + spec.capacity_wait()),
     };
     let mut request =
         request(name, mode, given(spec, life, &egress, mounts)?, request_id, context.namespace());
@@ -121,20 +121,20 @@ pub async fn run(args: CreateArgs, context: &Context) -> Result<(), CliError> {
     let create = Box::pin(fit::send(&client, request.resources, at_once, request, |request| {
         create_when_released(&client, request)
     }));
-    let answer = transfers::of_sandbox(&doing, &context.client, &named, create).await?;
-    if answer.duplicate {
+    let response = transfers::of_sandbox(&doing, &context.client, &named, create).await?;
+    if response.duplicate {
         note("This request ID was already processed; showing the original response.");
     }
-    if let Some(sandbox) = answer.sandbox.as_ref().filter(|sandbox| !sandbox.template.is_empty()) {
+    if let Some(sandbox) = response.sandbox.as_ref().filter(|sandbox| !sandbox.template.is_empty()) {
         note(origin(sandbox));
     }
-    if let Some(time) = answer.sandbox.as_ref().filter(|_| !chose_expiry).and_then(home_deletion_time) {
+    if let Some(time) = response.sandbox.as_ref().filter(|_| !chose_expiry).and_then(home_deletion_time) {
         note(format!(
             "warning: the sandbox and its home will be deleted at {}, because its quota or template sets a lifetime",
             sandkeeper_cli_base::human::moment(time)
         ));
     }
-    context.output.response(&answer, |answer| target::row_or_none(answer.sandbox.as_ref()))
+    context.output.response(&response, |response| target::row_or_none(response.sandbox.as_ref()))
 }
 
 #[cfg(test)]

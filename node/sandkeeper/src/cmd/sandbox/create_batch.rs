@@ -50,11 +50,11 @@ pub async fn run(
     let create = Box::pin(fit::send(&context.client, size, at_once, request, |request| {
         context.client.batch_create(request)
     }));
-    let answer = with_progress(&what, create).await?;
-    if answer.duplicate {
+    let response = with_progress(&what, create).await?;
+    if response.duplicate {
         note("This request ID was already processed; showing the original response.");
     }
-    context.output.response(&answer, |answer| target::rows(&answer.sandboxes, false))
+    context.output.response(&response, |response| target::rows(&response.sandboxes, false))
 }
 
 fn read(file: &Path) -> Result<Vec<Entry>, CliError> {
@@ -64,18 +64,18 @@ fn read(file: &Path) -> Result<Vec<Entry>, CliError> {
 
 /// The one namespace of the batch. A sandbox that names none is in `fallback`.
 fn namespace(entries: &[Entry], selected: Option<String>, fallback: &str) -> Result<String, String> {
-    let of = |entry: &Entry| match entry.create.namespace.as_str() {
+    let namespace_of = |entry: &Entry| match entry.create.namespace.as_str() {
         "" => fallback.to_owned(),
         named => named.to_owned(),
     };
-    let first = entries.first().map_or_else(|| fallback.to_owned(), of);
-    if let Some(entry) = entries.iter().find(|entry| of(entry) != first) {
+    let first = entries.first().map_or_else(|| fallback.to_owned(), namespace_of);
+    if let Some(entry) = entries.iter().find(|entry| namespace_of(entry) != first) {
         return Err(format!(
             "line {}: {} is in namespace {}, but the first sandbox is in {first}; a batch has one namespace, so split \
              the file or pass -n for the sandboxes that name none",
             entry.line,
             entry.create.name,
-            of(entry)
+            namespace_of(entry)
         ));
     }
     match selected {
@@ -112,15 +112,15 @@ mod tests {
 
     #[test]
     fn the_file_selects_the_namespace_unless_the_flag_contradicts_it() {
-        let of = |text, flag: Option<&str>| {
+        let namespace_of = |text, flag: Option<&str>| {
             namespace(&input::batch(text).unwrap(), flag.map(str::to_owned), flag.unwrap_or("default"))
         };
-        assert_eq!(of("name: a", None).unwrap(), "default");
-        assert_eq!(of("{name: a, namespace: x}", None).unwrap(), "x");
-        assert!(of("{name: a, namespace: x}", Some("y")).unwrap_err().contains("pass -n x"));
+        assert_eq!(namespace_of("name: a", None).unwrap(), "default");
+        assert_eq!(namespace_of("{name: a, namespace: x}", None).unwrap(), "x");
+        assert!(namespace_of("{name: a, namespace: x}", Some("y")).unwrap_err().contains("pass -n x"));
         let mixed = "- {name: a, namespace: x}\n- {name: b}";
-        assert_eq!(of(mixed, Some("x")).unwrap(), "x");
-        assert!(of(mixed, None).unwrap_err().starts_with("line 2: b is in namespace default"));
+        assert_eq!(namespace_of(mixed, Some("x")).unwrap(), "x");
+        assert!(namespace_of(mixed, None).unwrap_err().starts_with("line 2: b is in namespace default"));
     }
 
     #[test]

@@ -37,14 +37,14 @@ pub async fn run(file: &Path, context: &Context) -> Result<(), CliError> {
     context.client.revision().await?;
     // Any of the creates may be STRONG or wait for capacity.
     let client = context.client_with_deadline(STRONG_DEADLINE + DEFAULT_CAPACITY_TIMEOUT);
-    let (sender, mut answers) = client.create_stream(&context.namespace()).split();
+    let (sender, mut responses) = client.create_stream(&context.namespace()).split();
     let mut sending = tokio::spawn(send(creates, sender, context.namespace()));
     let mut progress = Progress::new();
     loop {
         tokio::select! {
-            answer = answers.next() => match answer {
+            response = responses.next() => match response {
                 None => break,
-                Some(answer) => match show(&answer?, context).await {
+                Some(response) => match show(&response?, context).await {
                     // The rest of the file is not sent.
                     Err(CliError::PipeClosed) => return Err(CliError::Exit(BROKEN_PIPE)),
                     shown => progress.count(shown?),
@@ -113,9 +113,9 @@ async fn send(
 }
 
 /// Prints a response, and returns whether the create succeeded.
-async fn show(answer: &CreateAnswer, context: &Context) -> Result<bool, CliError> {
-    let sequence = answer.sequence;
-    let wire = match &answer.result {
+async fn show(response: &CreateAnswer, context: &Context) -> Result<bool, CliError> {
+    let sequence = response.sequence;
+    let wire = match &response.result {
         Ok(created) => v1::streamed_answer::Result::Created(created.clone()),
         Err(ClientError::Refused(refusal)) => v1::streamed_answer::Result::Refusal(wire_refusal(refusal)),
         Err(error) => v1::streamed_answer::Result::Refusal(v1::CallRefusal {
@@ -125,7 +125,7 @@ async fn show(answer: &CreateAnswer, context: &Context) -> Result<bool, CliError
         }),
     };
     let message = v1::StreamedAnswer { sequence, result: Some(wire) };
-    let text = context.output.item_text(&message, |_| match &answer.result {
+    let text = context.output.item_text(&message, |_| match &response.result {
         Ok(created) => {
             let sandbox = created.sandbox.clone().unwrap_or_default();
             format!("{sequence:<8} {:<24} {} {}", sandbox.name, sandbox.sandbox_id, sandbox.agent_id)
@@ -134,7 +134,7 @@ async fn show(answer: &CreateAnswer, context: &Context) -> Result<bool, CliError
     })?;
     // Write asynchronously, so that a slow reader does not break the stream.
     Pipe::Stdout.write(text.trim_end_matches('\n').to_owned() + "\n").await?;
-    Ok(answer.result.is_ok())
+    Ok(response.result.is_ok())
 }
 
 fn wire_refusal(refusal: &Refusal) -> v1::CallRefusal {

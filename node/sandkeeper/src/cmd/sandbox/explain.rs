@@ -6,6 +6,7 @@ use sandkeeper_cli_base::error::CliError;
 use sandkeeper_cli_base::{human, output};
 use sandkeeper_client::text::escape_line;
 use sandkeeper_client::v1;
+use sandkeeper_system::unix_time;
 
 use crate::cmd::target::Target;
 
@@ -26,23 +27,23 @@ pub struct ExplainArgs {
 
 /// Prints the explanation.
 pub async fn run(args: &ExplainArgs, context: &Context) -> Result<(), CliError> {
-    let answer = context.client.explain(args.target.resolve(context).await?).await?;
-    context.output.response(&answer, |answer| explanation(answer, human::now_nanos()))
+    let response = context.client.explain(args.target.resolve(context).await?).await?;
+    context.output.response(&response, |response| explanation(response, unix_time::now_nanos()))
 }
 
-fn explanation(answer: &v1::ExplainSandboxResponse, now: i64) -> String {
-    let sandbox = answer.sandbox.clone().unwrap_or_default();
+fn explanation(response: &v1::ExplainSandboxResponse, now: i64) -> String {
+    let sandbox = response.sandbox.clone().unwrap_or_default();
     let since =
-        if answer.since == 0 { String::new() } else { format!(" for {}", human::age(answer.since, now)) };
+        if response.since == 0 { String::new() } else { format!(" for {}", human::age(response.since, now)) };
     let mut text = format!(
         "{}/{} is {}{since}.\n{}",
         sandbox.namespace,
         sandbox.name,
         human::phase(&sandbox),
-        escape_line(&answer.summary)
+        escape_line(&response.summary)
     );
-    if !answer.agents.is_empty() {
-        let rows = answer.agents.iter().map(|agent| {
+    if !response.agents.is_empty() {
+        let rows = response.agents.iter().map(|agent| {
             let lacks = if agent.lacks.is_empty() {
                 "nothing: it has capacity".to_owned()
             } else {
@@ -51,14 +52,16 @@ fn explanation(answer: &v1::ExplainSandboxResponse, now: i64) -> String {
             vec![agent.agent_id.clone(), lacks]
         });
         text = format!("{text}\n\n{}", output::table(&["AGENT", "WHAT IS MISSING"], rows).trim_end());
-        let more = answer.pool_agents.saturating_sub(answer.agents.len() as u64);
+        let more = response.pool_agents.saturating_sub(response.agents.len() as u64);
         if more > 0 {
             text = format!("{text}\nand {more} more agents");
         }
     }
-    if !answer.advice.is_empty() {
+    if !response.advice.is_empty() {
         text.push_str("\n\nWhat to do:");
-        answer.advice.iter().for_each(|advice| text = format!("{text}\n  - {}", escape_line(advice)));
+        for advice in &response.advice {
+            text.extend(["\n  - ", &escape_line(advice)]);
+        }
     }
     text
 }
@@ -73,7 +76,7 @@ mod tests {
             agent_id: agent.into(),
             lacks: lacks.iter().map(ToString::to_string).collect(),
         };
-        let answer = v1::ExplainSandboxResponse {
+        let response = v1::ExplainSandboxResponse {
             sandbox: Some(v1::Sandbox {
                 namespace: "default".into(),
                 name: "web".into(),
@@ -90,7 +93,7 @@ mod tests {
             advice: vec!["make room".into()],
             ..Default::default()
         };
-        insta::assert_snapshot!(explanation(&answer, 63_000_000_000), @r"
+        insta::assert_snapshot!(explanation(&response, 63_000_000_000), @r"
         default/web is PENDING for 1m2s.
         It waits: no agent has room for it.
 

@@ -1,9 +1,9 @@
-//! `create --require-fit`: sends a request without its wait first, because the refusal tells whether waiting can help.
+//! `create --require-fit`: sends a request without its wait first, because the refusal shows whether waiting can help.
 
 use sandkeeper_client::Retry;
 use sandkeeper_client::{Client, ClientError, Reason, Refusal, v1};
 
-/// The same request, which fails instead of waiting for capacity.
+/// A copy of `request` that fails instead of waiting for capacity.
 pub fn without_wait(request: &v1::CreateSandboxRequest) -> v1::CreateSandboxRequest {
     v1::CreateSandboxRequest { wait_for_capacity: false, capacity_timeout: None, ..request.clone() }
 }
@@ -19,7 +19,9 @@ pub async fn send<R, T, F: Future<Output = Result<T, ClientError>>>(
 ) -> Result<T, ClientError> {
     if let Some(at_once) = at_once {
         let mut result = call(at_once).await;
-        if let (Err(ClientError::Refused(refusal)), Some(size)) = (&mut result, size) {
+        if let Err(ClientError::Refused(refusal)) = &mut result
+            && let Some(size) = size
+        {
             check_uncounted_agents(client, refusal, size).await;
         }
         if !result.as_ref().is_err_and(may_fit_later) {

@@ -88,7 +88,7 @@ pub async fn run(args: ForkArgs, context: &Context) -> Result<(), CliError> {
         {
             request.from_last_checkpoint = false;
         } else if !has(v1::VolumeKind::Named) {
-            checkpoints::make(&transfers::refs(&source, |_| true), context).await?;
+            checkpoints::create(&transfers::refs(&source, |_| true), context).await?;
         }
     }
     let doing = format!("forking {}", args.source);

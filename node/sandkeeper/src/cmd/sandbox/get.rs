@@ -8,6 +8,7 @@ use sandkeeper_cli_base::context::Context;
 use sandkeeper_cli_base::error::CliError;
 use sandkeeper_cli_base::{human, output};
 use sandkeeper_client::v1;
+use sandkeeper_system::unix_time;
 
 use crate::cmd::target::Target;
 use crate::cmd::volume::transfers;
@@ -25,8 +26,8 @@ pub struct GetArgs {
 
 /// Reads and prints the sandbox.
 pub async fn run(args: &GetArgs, context: &Context) -> Result<(), CliError> {
-    let answer = context.client.get(args.target.resolve(context).await?, context.read()).await?;
-    let sandbox = answer.sandbox.clone().unwrap_or_default();
+    let response = context.client.get(args.target.resolve(context).await?, context.read()).await?;
+    let sandbox = response.sandbox.clone().unwrap_or_default();
     let mut volumes = Vec::new();
     if context.output.is_table() {
         for volume in transfers::refs(&sandbox, |_| true) {
@@ -36,12 +37,12 @@ pub async fn run(args: &GetArgs, context: &Context) -> Result<(), CliError> {
             );
         }
     }
-    context.output.response(&answer, |_| details(&sandbox, &volumes))
+    context.output.response(&response, |_| details(&sandbox, &volumes))
 }
 
 /// The fields of a sandbox that are set, one per line.
 fn details(sandbox: &v1::Sandbox, volumes: &[v1::Volume]) -> String {
-    let now = human::now_nanos();
+    let now = unix_time::now_nanos();
     let moment = |nanos: i64| match nanos {
         0 => String::new(),
         nanos => human::moment_and_age(nanos, now),

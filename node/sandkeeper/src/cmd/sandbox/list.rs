@@ -99,13 +99,13 @@ pub async fn run(args: ListArgs, context: &Context) -> Result<(), CliError> {
         read: Some(context.read()),
         ..v1::ListSandboxesRequest::default()
     };
-    let mut answer = select(&context.client, &request, Readings::of(&args.labels)).await?;
+    let mut response = select(&context.client, &request, Readings::new(&args.labels)).await?;
     // The API sorts by ID, which is meaningless to readers.
-    answer.sandboxes.sort_by(|a, b| (&a.namespace, &a.name).cmp(&(&b.namespace, &b.name)));
+    response.sandboxes.sort_by(|a, b| (&a.namespace, &a.name).cmp(&(&b.namespace, &b.name)));
     if args.quiet {
-        return answer.sandboxes.iter().try_for_each(|sandbox| output::text(&sandbox.sandbox_id));
+        return response.sandboxes.iter().try_for_each(|sandbox| output::text(&sandbox.sandbox_id));
     }
-    context.output.response(&answer, |answer| match answer.sandboxes.as_slice() {
+    context.output.response(&response, |response| match response.sandboxes.as_slice() {
         [] => "No sandboxes.".to_owned(),
         sandboxes => target::rows(sandboxes, args.all_namespaces),
     })
@@ -142,12 +142,16 @@ async fn select(
 
 /// Sends equalities as `label_selector`, which nodes of every release support, and the other terms as `selector`.
 fn with_selector(mut request: v1::ListSandboxesRequest, selector: &Selector) -> v1::ListSandboxesRequest {
-    let mut rest = selector.clone();
-    rest.0.retain(|term| match &term.test {
-        Test::Equals(value) => {
-            request.label_selector.entry(term.key.clone()).or_insert_with(|| value.clone()) != value
+    let mut rest = Selector(Vec::new());
+    for term in &selector.0 {
+        if let Test::Equals(value) = &term.test {
+            // The map has one value for each key, so another value remains a term.
+            let first = request.label_selector.entry(term.key.clone()).or_insert_with(|| value.clone());
+            if first == value {
+                continue;
+            }
         }
-        _ => true,
-    });
+        rest.0.push(term.clone());
+    }
     v1::ListSandboxesRequest { selector: rest.to_string(), ..request }
 }

@@ -30,8 +30,8 @@ pub async fn run(args: ResetArgs, context: &Context) -> Result<(), CliError> {
         expected_revision: args.guard.expected_revision,
     };
     let before = discards::before(target, context).await.unwrap_or_default();
-    let answer = context.client.reset(request).await?;
+    let response = context.client.reset(request).await?;
     discards::note_memory(&before);
     discards::note_files(&before, "");
-    context.output.response(&answer, |answer| target::row_or_none(answer.sandbox.as_ref()))
+    context.output.response(&response, |response| target::row_or_none(response.sandbox.as_ref()))
 }

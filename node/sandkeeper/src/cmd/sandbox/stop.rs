@@ -12,7 +12,7 @@ use tokio::time::{Instant, sleep};
 use super::discards;
 use super::terminate::{self, Ended, Selection};
 use crate::cmd::target;
-use crate::cmd::volume::checkpoints::{self, Obstacle, POLL_INTERVAL};
+use crate::cmd::volume::checkpoints::{self, Blocked, Obstacle, POLL_INTERVAL};
 use crate::cmd::volume::transfers;
 
 /// Stop sandboxes that have volumes, and terminate those that have none
@@ -86,8 +86,10 @@ async fn stop(
     };
     let is_stopped = matches!(before.phase(), v1::Phase::Stopping | v1::Phase::Stopped);
     let has_volumes = !before.volumes.is_empty() && before.phase() != v1::Phase::Terminating;
-    let has_option = discards::always_keeps_files(&before) && before.phase() != v1::Phase::Terminating;
-    let stays = has_volumes || has_option || *keep || *keep_files || (is_stopped && before.has_kept_files);
+    let always_keeps_files =
+        discards::always_keeps_files(&before) && before.phase() != v1::Phase::Terminating;
+    let stays =
+        has_volumes || always_keeps_files || *keep || *keep_files || (is_stopped && before.has_kept_files);
     let request = selection.request(target)?;
     let ended = if stays {
         let v1::TerminateSandboxRequest { request_id, r#ref, expected_revision, termination_grace, .. } =
@@ -110,7 +112,7 @@ async fn stop(
         client.terminate(v1::TerminateSandboxRequest { only_without_volumes: true, ..request }).await?
     };
     discards::note_memory(&before);
-    if !keep_files && !has_option && !is_stopped {
+    if !keep_files && !always_keeps_files && !is_stopped {
         discards::note_files(&before, "; `stop --keep-files` keeps those of a container");
     }
     Ok(ended)
@@ -181,7 +183,7 @@ async fn until_checkpointed(
             volumes
                 .into_iter()
                 .filter(|volume| volume.pinned)
-                .map(|volume| (volume, Obstacle::AgentLost))
+                .map(|volume| Blocked { volume, obstacle: Obstacle::AgentLost })
                 .collect()
         }
         _ => {
@@ -192,7 +194,7 @@ async fn until_checkpointed(
             Vec::new()
         }
     };
-    for (volume, obstacle) in &pinned {
+    for Blocked { volume, obstacle } in &pinned {
         note(format!("warning: volume {} stays pinned to {}: {obstacle}", volume.name, volume.agent_id));
     }
     let broken = warn_of_broken_pins(&sandbox, since, context).await?;

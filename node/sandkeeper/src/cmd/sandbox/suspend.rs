@@ -75,8 +75,10 @@ pub async fn suspend(
             .suspend(request)
             .await
             .map_err(|error| explain_no_suspend("suspend", error.into()))?;
-        if let Some(saving) = response.sandbox.take_if(|sandbox| sandbox.suspension() == Suspension::Saving) {
-            let v1::GetSandboxResponse { header, sandbox, .. } = until_saved(&saving, context).await?;
+        if let Some(saving) =
+            response.sandbox.as_ref().filter(|sandbox| sandbox.suspension() == Suspension::Saving)
+        {
+            let v1::GetSandboxResponse { header, sandbox, .. } = until_saved(saving, context).await?;
             response = v1::SuspendSandboxResponse { header, sandbox, warning: String::new() };
         }
         warn_or_fail(&response.warning, *strict)?;
@@ -104,12 +106,12 @@ pub async fn resume(
             .resume(request)
             .await
             .map_err(|error| explain_no_suspend("resume", error.into()))?;
-        let is_starting = |sandbox: &mut v1::Sandbox| {
+        let is_starting = |sandbox: &&v1::Sandbox| {
             matches!(sandbox.phase(), Phase::Pending | Phase::Allocated)
                 || sandbox.suspension() == Suspension::Saving
         };
-        if let Some(starting) = response.sandbox.take_if(is_starting) {
-            let v1::WaitSandboxResponse { header, sandbox } = until_restored(&starting, context).await?;
+        if let Some(starting) = response.sandbox.as_ref().filter(is_starting) {
+            let v1::WaitSandboxResponse { header, sandbox } = until_restored(starting, context).await?;
             response = v1::ResumeSandboxResponse { header, sandbox, warning: String::new() };
         }
         warn_or_fail(&response.warning, *strict)?;

@@ -124,11 +124,11 @@ async fn terminate(
 
 /// Waits until a terminated sandbox is gone.
 pub async fn until_gone(
-    answer: &mut Ended,
+    response: &mut Ended,
     selection: &Selection,
     context: &Context,
 ) -> Result<(), CliError> {
-    let sandbox = answer.sandbox.clone().unwrap_or_default();
+    let sandbox = response.sandbox.clone().unwrap_or_default();
     if sandbox.phase() == v1::Phase::Gone {
         return Ok(());
     }
@@ -138,7 +138,7 @@ pub async fn until_gone(
     let gone = with_progress(&what, client.wait(target::by_id(&sandbox), [v1::Phase::Gone])).await?;
     // If the sandbox was gone before the wait began, the server no longer knows its name.
     let named = |gone| v1::Sandbox { name: sandbox.name, namespace: sandbox.namespace, ..gone };
-    answer.header = gone.header;
-    answer.sandbox = gone.sandbox.map(named);
+    response.header = gone.header;
+    response.sandbox = gone.sandbox.map(named);
     Ok(())
 }

@@ -13,13 +13,14 @@ use sandkeeper_cli_base::output::{self, note};
 use sandkeeper_cli_base::parse;
 use sandkeeper_client::v1;
 use sandkeeper_control::config::MAX_DURATION_NANOS;
+use sandkeeper_vocabulary::labels::{PREVIEW_HOST, PREVIEW_ORIGINS, PUBLIC_PORTS, PUBLIC_TRAFFIC};
 
 use super::wait;
 use crate::cmd::spec::FailurePolicy;
 use crate::cmd::spec::egress::{CONFIRMATION_DEADLINE, EgressArgs};
 use crate::cmd::spec::secret_env::SecretArgs;
 use crate::cmd::target::{ChangeArgs, Target};
-use crate::{preview_origins, public_ports};
+use crate::{preview_origins, previews};
 
 /// Change a sandbox's image, size, expiry, labels, ports, failure policy, environment or egress rules
 ///
@@ -88,8 +89,8 @@ pub struct UpdateArgs {
     #[arg(long, conflicts_with = "labels")]
     no_labels: bool,
     /// Make the previews of these ports public, and all others private; repeatable
-    #[arg(long = "public-port", value_name = "PORT", value_parser = public_ports::port)]
-    public_ports: Vec<i32>,
+    #[arg(long = "public-port", value_name = "PORT", value_parser = previews::public_port)]
+    public_ports: Vec<u16>,
     /// Make all previews private
     #[arg(long, conflicts_with = "public_ports")]
     no_public_ports: bool,
@@ -155,11 +156,11 @@ impl UpdateArgs {
         let origins = self.no_preview_origins || !self.preview_origins.is_empty();
         let host = self.no_preview_host || self.preview_host.is_some();
         ports
-            .then_some([public_ports::LABEL, public_ports::ALL_LABEL])
+            .then_some([PUBLIC_PORTS, PUBLIC_TRAFFIC])
             .into_iter()
             .flatten()
-            .chain(origins.then_some(preview_origins::LABEL))
-            .chain(host.then_some(preview_origins::HOST_LABEL))
+            .chain(origins.then_some(PREVIEW_ORIGINS))
+            .chain(host.then_some(PREVIEW_HOST))
             .collect()
     }
 }
@@ -187,14 +188,16 @@ pub async fn run(mut args: UpdateArgs, context: &Context) -> Result<(), CliError
             request.expected_revision = revision;
         }
     }
-    let mut before = None;
+
     let image = request.image.clone();
     let may_restart =
         sets_secrets || !image.is_empty() || !request.envs.is_empty() || !request.unset_envs.is_empty();
-    if may_restart || replaces_labels {
-        before =
-            context.client.get(target, v1::ReadOptions::default()).await.ok().and_then(|found| found.sandbox);
-    }
+    // The earlier state serves only the messages below, so an error is ignored.
+    let before = if may_restart || replaces_labels {
+        context.client.get(target, v1::ReadOptions::default()).await.ok().and_then(|found| found.sandbox)
+    } else {
+        None
+    };
     let client = if changes_egress {
         context.client_with_deadline(CONFIRMATION_DEADLINE)
     } else {
@@ -209,7 +212,9 @@ pub async fn run(mut args: UpdateArgs, context: &Context) -> Result<(), CliError
     };
     let v1::UpdateSandboxResponse { header, sandbox, warning } = updated?;
     output::warning(&warning);
-    if let (Some(before), Some(after)) = (&before, &sandbox) {
+    if let Some(before) = &before
+        && let Some(after) = &sandbox
+    {
         if replaces_labels {
             output::warning(&lost_preview_settings(before, after, &preview_labels).unwrap_or_default());
         }
@@ -230,8 +235,7 @@ fn is_active(sandbox: &v1::Sandbox) -> bool {
 
 /// A warning if new labels have removed settings of previews, other than the `intended` ones.
 fn lost_preview_settings(before: &v1::Sandbox, after: &v1::Sandbox, intended: &[&str]) -> Option<String> {
-    let settings =
-        [public_ports::LABEL, public_ports::ALL_LABEL, preview_origins::LABEL, preview_origins::HOST_LABEL];
+    let settings = [PUBLIC_PORTS, PUBLIC_TRAFFIC, PREVIEW_ORIGINS, PREVIEW_HOST];
     let lost: Vec<_> = settings
         .into_iter()
         .filter(|key| !intended.contains(key) && !after.labels.contains_key(*key))
@@ -346,10 +350,9 @@ fn request(
         expire_time,
         ttl: args.ttl.and_then(|ttl| ttl.try_into().ok()),
         ttl_mode: v1::TtlMode::Unspecified.into(),
-        labels: preview_origins::add(
-            public_ports::add(crate::labels::to_set("--label", &args.labels)?, &args.public_ports)?,
-            &args.preview_origins,
-            args.preview_host,
+        labels: previews::add_labels(
+            crate::labels::to_set("--label", &args.labels)?,
+            &previews::options(args.public_ports, args.preview_origins, args.preview_host),
         )?,
         failure_policy: args.failure_policy.map_or(0, |policy| policy.to_wire().into()),
         recovery_timeout_seconds: whole_seconds("--recovery-timeout", args.recovery_timeout)?,
@@ -409,7 +412,7 @@ mod tests {
     fn public_ports_are_one_label() {
         let request =
             parsed(&["--public-port", "8080", "--public-port", "80", "--public-port", "80"]).unwrap();
-        assert_eq!(request.labels, [(public_ports::LABEL.to_owned(), "80,8080".to_owned())].into());
+        assert_eq!(request.labels, [(PUBLIC_PORTS.to_owned(), "80,8080".to_owned())].into());
         assert_eq!(parsed(&["--no-public-ports"]).unwrap().update_mask.unwrap().paths, ["labels"]);
         assert!(parsed(&["--public-port", "49983"]).is_err());
     }

@@ -73,7 +73,7 @@ pub async fn or_stopped(
         Err(error) if error.code() == Some(Code::InvalidArgument) => {
             client.wait(target.clone(), phases.iter().copied()).await
         }
-        answer => answer,
+        response => response,
     }
 }
 
@@ -113,7 +113,7 @@ pub(super) async fn until(
             let why = format!("run `sandkeeper explain {who}` for the reason, or raise --deadline");
             Err(CliError::Failed(anyhow!("timed out after {deadline:?} waiting for {name}; {why}")))
         }
-        answer => Ok(answer?),
+        response => Ok(response?),
     }
 }
 
@@ -129,14 +129,14 @@ async fn wait_and_print(
     wanted: &[v1::Phase],
     context: &Context,
 ) -> Result<(), CliError> {
-    let answer = until_settled(name, target, wanted, context).await?;
-    let never_was = answer.sandbox.as_ref().is_some_and(|sandbox| sandbox.sandbox_id.is_empty());
-    if never_was && !wanted.contains(&v1::Phase::Gone) {
+    let response = until_settled(name, target, wanted, context).await?;
+    let never_existed = response.sandbox.as_ref().is_some_and(|sandbox| sandbox.sandbox_id.is_empty());
+    if never_existed && !wanted.contains(&v1::Phase::Gone) {
         let why = "there is no sandbox with that name; list sandboxes with `sandkeeper list -A`";
         return Err(CliError::Failed(anyhow!("{name}: {why}")));
     }
-    print(&answer, context)?;
-    let sandbox = answer.sandbox.unwrap_or_default();
+    print(&response, context)?;
+    let sandbox = response.sandbox.unwrap_or_default();
     let has_run = wanted.contains(&v1::Phase::Running) && sandbox.exit_code == Some(0);
     if wanted.contains(&sandbox.phase()) || has_run {
         // A sandbox that starts from older files reports that in its reason.
@@ -150,6 +150,6 @@ async fn wait_and_print(
     Err(CliError::Shown)
 }
 
-fn print(answer: &v1::WaitSandboxResponse, context: &Context) -> Result<(), CliError> {
-    context.output.response(answer, |answer| target::row_or_none(answer.sandbox.as_ref()))
+fn print(response: &v1::WaitSandboxResponse, context: &Context) -> Result<(), CliError> {
+    context.output.response(response, |response| target::row_or_none(response.sandbox.as_ref()))
 }

@@ -15,7 +15,7 @@ use sandkeeper_client::v1::{self, probe::Check};
 pub struct LifecycleArgs {
     /// Port that the workload listens on; HOSTPORT:PORT publishes it on that host port (bridge network); repeatable
     #[arg(long = "port", short = 'p', value_name = "[HOSTPORT:]PORT", value_parser = parse::published_port)]
-    ports: Vec<(Option<i32>, i32)>,
+    ports: Vec<parse::PublishedPort>,
     /// Network mode [default: the agent's, which is host for processes and bridge for containers]
     #[arg(long, value_enum)]
     network: Option<Network>,
@@ -53,8 +53,8 @@ pub struct LifecycleArgs {
     #[arg(long, value_name = "PORT", value_parser = parse::port, group = "ready", help_heading = "Startup and shutdown")]
     ready_tcp: Option<i32>,
     /// Readiness probe: the sandbox is RUNNING once a GET returns 200 to 399; for example, 8080/healthz
-    #[arg(long, value_name = "PORT[/PATH]", value_parser = parse::port_and_path, group = "ready", help_heading = "Startup and shutdown")]
-    ready_http: Option<(i32, String)>,
+    #[arg(long, value_name = "PORT[/PATH]", value_parser = parse::http_check, group = "ready", help_heading = "Startup and shutdown")]
+    ready_http: Option<v1::HttpCheck>,
     /// Readiness probe: the sandbox is RUNNING once this command, run by sh in the sandbox, exits with 0
     #[arg(long, value_name = "CMD", group = "ready", help_heading = "Startup and shutdown")]
     ready_command: Option<String>,
@@ -137,8 +137,8 @@ impl LifecycleArgs {
         request.readiness = self.readiness()?;
         request.start_timeout = time("--start-timeout", self.start_timeout)?;
         request.termination_grace = time("--grace", self.grace)?;
-        request.exposed_ports = self.ports.iter().map(|(_, port)| *port).collect();
-        let fixed = |(host_port, port): &(Option<i32>, i32)| Some((*port, (*host_port)?));
+        request.exposed_ports = self.ports.iter().map(|published| published.port).collect();
+        let fixed = |published: &parse::PublishedPort| Some((published.port, published.host_port?));
         request.host_ports = self.ports.iter().filter_map(fixed).collect::<BTreeMap<_, _>>();
         request.network = network_mode(self.network).into();
         request.read_only_root = self.read_only;
@@ -183,7 +183,7 @@ impl LifecycleArgs {
             |flag: &str, time: Option<Duration>| time.map(|time| proto_duration(flag, time)).transpose();
         let check = match (&self.ready_tcp, &self.ready_http, &self.ready_command) {
             (Some(port), ..) => Check::Tcp(v1::TcpCheck { port: *port }),
-            (_, Some((port, path)), _) => Check::Http(v1::HttpCheck { port: *port, path: path.clone() }),
+            (_, Some(check), _) => Check::Http(check.clone()),
             (.., Some(command)) => {
                 let command = vec!["sh".to_owned(), "-c".to_owned(), command.clone()];
                 Check::Command(v1::CommandCheck { command })

@@ -11,7 +11,7 @@ use clap::builder::NonEmptyStringValueParser;
 use clap::{Args, ValueEnum};
 use sandkeeper_client::v1;
 
-use crate::{preview_origins, public_ports};
+use crate::{preview_origins, previews};
 use egress::EgressArgs;
 use lifecycle::LifecycleArgs;
 use mounts::MountArgs;
@@ -31,7 +31,7 @@ pub struct SpecArgs {
     /// Create the sandbox from this template; the other flags override it. A warm instance is claimed if they set only
     /// labels, variables, the TTL, the failure policy, the idle timeout, --on-expiry and egress rules
     #[arg(long, value_name = "[NAMESPACE/]NAME", value_parser = parse::template)]
-    template: Option<(String, String)>,
+    template: Option<v1::TemplateRef>,
     /// Container image to run
     #[arg(long, default_value = "", hide_default_value = true)]
     image: String,
@@ -58,8 +58,8 @@ pub struct SpecArgs {
     #[arg(long = "label", short = 'l', value_name = "KEY=VALUE")]
     labels: Vec<String>,
     /// Let anybody open the preview of this port at a gateway, without a token; repeatable
-    #[arg(long = "public-port", value_name = "PORT", value_parser = public_ports::port)]
-    public_ports: Vec<i32>,
+    #[arg(long = "public-port", value_name = "PORT", value_parser = previews::public_port)]
+    public_ports: Vec<u16>,
     /// Let pages of this origin embed and call the sandbox's previews, such as `https://app.example.com`; repeatable
     #[arg(long = "preview-origin", value_name = "ORIGIN", value_parser = preview_origins::origin)]
     preview_origins: Vec<String>,
@@ -128,9 +128,9 @@ impl SpecArgs {
     }
 
     /// How long the sandbox may wait for capacity.
-    pub fn waits_for_capacity(&self) -> Duration {
-        let most = self.capacity_timeout.unwrap_or(DEFAULT_CAPACITY_TIMEOUT);
-        if self.wait_for_capacity { most } else { Duration::ZERO }
+    pub fn capacity_wait(&self) -> Duration {
+        let timeout = self.capacity_timeout.unwrap_or(DEFAULT_CAPACITY_TIMEOUT);
+        if self.wait_for_capacity { timeout } else { Duration::ZERO }
     }
 }
 
@@ -158,10 +158,10 @@ pub fn given(
     egress: &EgressArgs,
     mounts: MountArgs,
 ) -> Result<v1::CreateSandboxRequest, CliError> {
-    let (template_namespace, template) = args.template.unwrap_or_default();
+    let template = args.template.unwrap_or_default();
     let mut request = v1::CreateSandboxRequest {
-        template,
-        template_namespace,
+        template: template.name,
+        template_namespace: template.namespace,
         image: args.image,
         runtime_class: args.runtime_class.unwrap_or_default(),
         command: args.command,
@@ -170,10 +170,9 @@ pub fn given(
         working_dir: args.working_dir,
         resources: resources(args.cpu, args.memory)?,
         pool_ref: args.pool,
-        labels: preview_origins::add(
-            public_ports::add(crate::labels::to_set("--label", &args.labels)?, &args.public_ports)?,
-            &args.preview_origins,
-            args.preview_host,
+        labels: previews::add_labels(
+            crate::labels::to_set("--label", &args.labels)?,
+            &previews::options(args.public_ports, args.preview_origins, args.preview_host),
         )?,
         failure_policy: args.failure_policy.map_or(0, |policy| policy.to_wire().into()),
         recovery_timeout_seconds: whole_seconds("--recovery-timeout", args.recovery_timeout)?,

@@ -48,10 +48,11 @@ impl SecretArgs {
             for warning in warnings(&text) {
                 note(format!("warning: {name}: {warning}"));
             }
-            secrets.extend(of_file(&text).map_err(|problem| CliError::Usage(format!("{name}: {problem}")))?);
+            secrets
+                .extend(parse_file(&text).map_err(|problem| CliError::Usage(format!("{name}: {problem}")))?);
         }
         for (text, number) in self.secret_envs.iter().zip(1..) {
-            let pair = of_flag(text, |name| env::var(name).ok()).ok_or_else(|| {
+            let pair = parse_flag(text, |name| env::var(name).ok()).ok_or_else(|| {
                 CliError::Usage(format!(
                     "--secret-env number {number} is neither KEY=VALUE nor the name of an exported variable"
                 ))
@@ -62,7 +63,7 @@ impl SecretArgs {
     }
 }
 
-fn of_flag(text: &str, lookup: impl Fn(&str) -> Option<String>) -> Option<(String, String)> {
+fn parse_flag(text: &str, lookup: impl Fn(&str) -> Option<String>) -> Option<(String, String)> {
     if text.contains('=') { parse::pair(text).ok() } else { Some((text.to_owned(), lookup(text)?)) }
 }
 
@@ -111,7 +112,7 @@ fn warnings(text: &str) -> Vec<String> {
 }
 
 /// Parses the format of `docker run --env-file`: a value is the rest of its line, and `#` starts a comment line.
-fn of_file(text: &str) -> Result<Vec<(String, String)>, String> {
+fn parse_file(text: &str) -> Result<Vec<(String, String)>, String> {
     // Names are shown, so a stray line of a value must not be mistaken for one.
     let is_name = |name: &str| name.chars().all(|c| c.is_ascii_alphanumeric() || "_.-".contains(c));
     let lines = lines(text);
@@ -141,7 +142,7 @@ mod tests {
 
     #[test]
     fn a_flag_has_a_value_or_names_a_variable() {
-        let flag = |text| of_flag(text, |name| (name == "SET").then(|| "two\nlines".to_owned()));
+        let flag = |text| parse_flag(text, |name| (name == "SET").then(|| "two\nlines".to_owned()));
         assert_eq!(flag("SET=a=b"), Some(pair("SET", "a=b")));
         assert_eq!(flag("SET="), Some(pair("SET", "")));
         assert_eq!(flag("SET"), Some(pair("SET", "two\nlines")));
@@ -150,7 +151,7 @@ mod tests {
 
     #[test]
     fn a_file_keeps_its_values_as_they_are() {
-        let pairs = of_file("# keys\r\n\r\n  A=\"x\" # y \r\nb.c=\n").unwrap();
+        let pairs = parse_file("# keys\r\n\r\n  A=\"x\" # y \r\nb.c=\n").unwrap();
         assert_eq!(pairs, [pair("A", "\"x\" # y "), pair("b.c", "")]);
     }
 
@@ -172,15 +173,15 @@ mod tests {
         }
         let plain = "# a = 'b' # c \r\nA=it's#1\r\nB=#\r\nC={\"a\": 1}\r";
         assert!(warnings(plain).is_empty());
-        assert_eq!(of_file(plain).unwrap()[2], pair("C", "{\"a\": 1}"));
+        assert_eq!(parse_file(plain).unwrap()[2], pair("C", "{\"a\": 1}"));
     }
 
     #[test]
     fn an_error_names_the_line_without_quoting_it() {
         for text in ["A=1\nhunter2", "A=1\n=hunter2", "A=1\nexport B=hunter2", "A=1\nhunter2+/=="] {
-            let error = of_file(text).unwrap_err();
+            let error = parse_file(text).unwrap_err();
             assert!(error.starts_with("line 2 ") && !error.contains("hunter2"), "{error}");
         }
-        assert!(of_file("# nothing\n").is_err());
+        assert!(parse_file("# nothing\n").is_err());
     }
 }

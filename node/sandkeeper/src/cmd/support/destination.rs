@@ -21,7 +21,7 @@ pub enum Destination {
 
 impl Destination {
     /// `what` names the content in errors.
-    pub fn of(path: &Path, what: &str) -> Result<Self, CliError> {
+    pub fn new(path: &Path, what: &str) -> Result<Self, CliError> {
         let refused = |why: &str| Err(CliError::Usage(format!("cannot write {what}: {why}")));
         if STDOUT.iter().any(|name| path == Path::new(name)) {
             if io::stdout().is_terminal() {

@@ -3,7 +3,7 @@
 use std::io;
 
 use anyhow::{anyhow, ensure};
-use sandkeeper_cli_base::blocking::blocking;
+use sandkeeper_cli_base::blocking::blocking_or_fail;
 use sandkeeper_cli_base::error::CliError;
 use sandkeeper_cli_base::output::Pipe;
 
@@ -17,7 +17,7 @@ const MAX_TERMINAL_LINE_BYTES: usize = 4096;
 pub async fn ask(question: &str, instead: &'static str) -> Result<String, CliError> {
     let _hidden = TerminalMode::without_echo()?;
     Pipe::Stderr.write(format!("{question}: ")).await?;
-    blocking(move || {
+    blocking_or_fail(move || {
         let mut line = String::new();
         io::stdin().read_line(&mut line).map_err(|error| anyhow!("cannot read the terminal: {error}"))?;
         ensure!(

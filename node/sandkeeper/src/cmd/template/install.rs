@@ -6,11 +6,12 @@ use std::path::PathBuf;
 use anyhow::{Context as _, anyhow};
 use clap::Args;
 use clap::builder::{NonEmptyStringValueParser, PossibleValue, PossibleValuesParser};
-use sandkeeper_cli_base::blocking::blocking;
+use sandkeeper_cli_base::blocking::blocking_or_fail;
 use sandkeeper_cli_base::error::CliError;
 use sandkeeper_client::text::escape;
 use sandkeeper_client::{Client, v1};
 use sandkeeper_gateway::builtin;
+use sandkeeper_vocabulary::capabilities;
 
 use super::build::find;
 use crate::cmd::image::build::flags::BuildFlags;
@@ -79,7 +80,7 @@ impl InstallFlags {
         }
         let args = self.flags.args()?;
         let mut base = self.base_image.clone();
-        if let Some(path) = base.take_if(|base| base.starts_with(['/', '.'])) {
+        if let Some(path) = self.base_image.as_ref().filter(|base| base.starts_with(['/', '.'])) {
             let imported =
                 Box::pin(import(client, namespace, path.into(), Some(IMPORTED_BASE.to_owned()))).await?;
             base = imported.images.first().map(|image| format!("{IMPORTED_BASE}@{}", image.digest));
@@ -90,6 +91,7 @@ impl InstallFlags {
         } else if let Some(bytes) =
             request.template_spec.as_mut().and_then(|spec| spec.resources.as_mut()?.memory_bytes.as_mut())
         {
+            // A new template's memory must fit what the namespace may use.
             *bytes = client.ceilings(namespace).await.memory(bytes.cast_unsigned()).cast_signed();
         }
         Box::pin(self.flags.clone().fill(&mut request, client, namespace)).await?;
@@ -142,7 +144,7 @@ impl InstallFlags {
 async fn lacks_nesting(client: &Client) -> bool {
     client.list_agents(v1::ReadOptions::default()).await.is_ok_and(|list| {
         let capabilities = list.agents.into_iter().filter_map(|agent| agent.capabilities);
-        !capabilities.flat_map(|declared| declared.features).any(|feature| feature == "nesting")
+        !capabilities.flat_map(|declared| declared.features).any(|feature| feature == capabilities::NESTING)
     })
 }
 
@@ -154,7 +156,7 @@ fn from_line(request: &v1::StartBuildRequest) -> Option<usize> {
 /// Writes a log to a file, and returns a sentence about the result. A full disk must not hide the build's own error.
 async fn save(log: &[String], path: PathBuf) -> Result<String, CliError> {
     let text = format!("{}\n", escape(&log.join("\n")));
-    blocking(move || {
+    blocking_or_fail(move || {
         anyhow::Ok(match std::fs::write(&path, text) {
             Ok(()) => format!("The whole log is in {}", path.display()),
             Err(error) => format!("Cannot write the whole log to {}: {error}", path.display()),

@@ -10,8 +10,9 @@ use clap::{Args, Subcommand};
 use sandkeeper_cli_base::context::Context;
 use sandkeeper_cli_base::error::CliError;
 use sandkeeper_cli_base::json::Shown;
-use sandkeeper_cli_base::{human, parse};
+use sandkeeper_cli_base::parse;
 use sandkeeper_client::v1;
+use sandkeeper_system::unix_time;
 use serde::Serialize;
 
 use super::spec::egress::EgressArgs;
@@ -87,7 +88,7 @@ enum TemplateCommand {
     Get {
         /// Template name, with its namespace if that is another one
         #[arg(value_name = "[NAMESPACE/]NAME", value_parser = parse::template)]
-        name: (String, String),
+        name: v1::TemplateRef,
     },
     /// Let all namespaces use a template and its warm pool
     ///
@@ -129,7 +130,7 @@ enum TemplateCommand {
 struct ShareArgs {
     /// Template name
     #[arg(value_name = "[NAMESPACE/]NAME", value_parser = parse::template)]
-    name: (String, String),
+    name: v1::TemplateRef,
     #[command(flatten)]
     id: RequestId,
 }
@@ -174,7 +175,8 @@ pub async fn run(args: TemplateArgs, context: &Context) -> Result<(), CliError> 
     let client = &context.client;
     let output = context.output;
     let namespace = context.namespace();
-    let row = |template: &Option<_>| view::rows(template.as_slice(), Some(&namespace), human::now_nanos());
+    let row =
+        |template: &Option<_>| view::rows(template.as_slice(), Some(&namespace), unix_time::now_nanos());
     match args.command {
         TemplateCommand::Create(args) => {
             let created = Box::pin(create(*args, context)).await?;
@@ -190,15 +192,15 @@ pub async fn run(args: TemplateArgs, context: &Context) -> Result<(), CliError> 
         }
         TemplateCommand::List { all_namespaces, shared } => list(all_namespaces, shared, context).await,
         TemplateCommand::Get { name } => {
-            let answer = client.get_template(named(name, context), context.read()).await?;
-            let details = |template| view::details(template, human::now_nanos());
-            output.response(&answer, |_| answer.template.as_ref().map_or_else(String::new, details))
+            let response = client.get_template(qualified(name, context), context.read()).await?;
+            let details = |template| view::details(template, unix_time::now_nanos());
+            output.response(&response, |_| response.template.as_ref().map_or_else(String::new, details))
         }
         TemplateCommand::Share(args) => share(args, true, context).await,
         TemplateCommand::Unshare(args) => share(args, false, context).await,
         TemplateCommand::Update(args) => {
-            let answer = Box::pin(update::run(*args, context)).await?;
-            output.response(&answer, |answer| row(&answer.template))
+            let response = Box::pin(update::run(*args, context)).await?;
+            output.response(&response, |response| row(&response.template))
         }
         TemplateCommand::Delete { name, id } => {
             let deleted = format!("Deleted template {name}.");
@@ -228,27 +230,32 @@ async fn list(all_namespaces: bool, merges_shared: bool, context: &Context) -> R
         read: Some(context.read()),
         ..Default::default()
     };
-    let mut answer = context.client.list_templates(request).await?;
+    let mut response = context.client.list_templates(request).await?;
     if context.output.is_table() {
-        return context.output.response(&answer, |answer| match answer.templates.as_slice() {
+        return context.output.response(&response, |response| match response.templates.as_slice() {
             [] => "No templates.".to_owned(),
-            templates => view::rows(templates, only, human::now_nanos()),
+            templates => view::rows(templates, only, unix_time::now_nanos()),
         });
     }
     let owns_all = all_namespaces && !context.is_confined();
     let is_own = |template: &v1::Template| owns_all || template.namespace == namespace;
-    let shared = answer.templates.iter().filter(|template| !is_own(template));
+    let shared = response.templates.iter().filter(|template| !is_own(template));
     let shared_templates = shared.map(Shown::new).collect::<Result<_, _>>()?;
-    answer.templates.retain(|template| merges_shared || is_own(template));
-    context.output.value(&Listing { response: Shown::new(&answer)?, shared_templates })
+    response.templates.retain(|template| merges_shared || is_own(template));
+    context.output.value(&Listing { response: Shown::new(&response)?, shared_templates })
 }
 
-fn named((namespace, name): (String, String), context: &Context) -> v1::TemplateRef {
-    v1::TemplateRef { namespace: if namespace.is_empty() { context.namespace() } else { namespace }, name }
+/// A template whose namespace defaults to the command's.
+fn qualified(template: v1::TemplateRef, context: &Context) -> v1::TemplateRef {
+    if template.namespace.is_empty() {
+        v1::TemplateRef { namespace: context.namespace(), ..template }
+    } else {
+        template
+    }
 }
 
 async fn share(args: ShareArgs, shared: bool, context: &Context) -> Result<(), CliError> {
-    let template = named(args.name, context);
+    let template = qualified(args.name, context);
     let state = if shared { "shared with all namespaces" } else { "not shared" };
     let result = format!("Template {}/{} is {state}.", template.namespace, template.name);
     let request = v1::ShareTemplateRequest { request_id: args.id.request_id, r#ref: Some(template), shared };

@@ -97,12 +97,13 @@ pub async fn run(args: UpdateArgs, context: &Context) -> Result<v1::UpdateTempla
         let found = context.client.get_template(target, v1::ReadOptions::default()).await?;
         let template = found.template.unwrap_or_default();
         if args.build.is_given() {
-            let pool = (args.warm_min, args.warm_max);
-            return Box::pin(rebuild(template, changes, pool, args.build, context)).await;
+            return Box::pin(rebuild(template, changes, args.warm_min, args.warm_max, args.build, context))
+                .await;
         }
         if template.pool.as_ref().is_some_and(|pool| pool.ready > 0) {
             client = context.client_with_deadline(ROLLOUT_DEADLINE);
         }
+        // The API replaces the whole specification. The revision keeps a concurrent change from being lost.
         if request.expected_revision == 0 {
             request.expected_revision = template.revision;
         }
@@ -117,7 +118,8 @@ pub async fn run(args: UpdateArgs, context: &Context) -> Result<v1::UpdateTempla
 async fn rebuild(
     template: v1::Template,
     changes: Changes,
-    (warm_min, warm_max): (Option<u32>, Option<u32>),
+    warm_min: Option<u32>,
+    warm_max: Option<u32>,
     args: TemplateBuildArgs,
     context: &Context,
 ) -> Result<v1::UpdateTemplateResponse, CliError> {

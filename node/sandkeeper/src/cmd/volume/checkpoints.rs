@@ -42,8 +42,14 @@ impl fmt::Display for Obstacle {
     }
 }
 
+/// A volume whose checkpoint cannot be recorded now.
+pub struct Blocked {
+    pub volume: v1::Volume,
+    pub obstacle: Obstacle,
+}
+
 /// Checkpoints the volumes, and returns when everything that was written before the call is in the store.
-pub async fn make(volumes: &[v1::VolumeRef], context: &Context) -> Result<(), CliError> {
+pub async fn create(volumes: &[v1::VolumeRef], context: &Context) -> Result<(), CliError> {
     let timeout = context.chosen_deadline().unwrap_or(DEFAULT_UPLOAD_DEADLINE);
     let client = context.client.with_upload_deadline(timeout);
     let checkpoint = |volume: &v1::VolumeRef| {
@@ -64,7 +70,7 @@ pub async fn wait(
     volumes: &[v1::VolumeRef],
     pending: impl Fn(&v1::Volume) -> bool,
     context: &Context,
-) -> Result<Vec<(v1::Volume, Obstacle)>, ClientError> {
+) -> Result<Vec<Blocked>, ClientError> {
     let client = context.default_client();
     let timeout = context.chosen_deadline().unwrap_or(DEFAULT_UPLOAD_DEADLINE);
     let began = Instant::now();
@@ -72,22 +78,30 @@ pub async fn wait(
         let mut healthy_at = began;
         let mut most_done = 0;
         loop {
-            let mut left = transfers::read(&client, volumes).await?;
-            left.retain(&pending);
-            let done =
-                left.iter().flat_map(|volume| &volume.transfer).map(|transfer| transfer.done_bytes).sum();
-            if done > most_done || left.iter().all(|volume| upload_error(volume).is_none()) {
+            let mut remaining = transfers::read(&client, volumes).await?;
+            remaining.retain(&pending);
+            let done = remaining
+                .iter()
+                .flat_map(|volume| &volume.transfer)
+                .map(|transfer| transfer.done_bytes)
+                .sum();
+            // An upload that advances is not failing, whatever errors it reports.
+            if done > most_done || remaining.iter().all(|volume| upload_error(volume).is_none()) {
                 healthy_at = Instant::now();
                 most_done = u64::max(done, most_done);
             }
             let timed_out = (began.elapsed() >= timeout).then_some(Obstacle::TimedOut(timeout));
             let keeps_failing = healthy_at.elapsed() >= FAILING_FOR || timed_out.is_some();
             let mut blocked = Vec::new();
-            for volume in &left {
+            for volume in &remaining {
                 let obstacle = obstacle(volume, is_lost(context, &volume.agent_id).await?, keeps_failing);
-                blocked.extend(obstacle.or(timed_out.clone()).map(|obstacle| (volume.clone(), obstacle)));
+                blocked.extend(
+                    obstacle
+                        .or(timed_out.clone())
+                        .map(|obstacle| Blocked { volume: volume.clone(), obstacle }),
+                );
             }
-            if blocked.len() == left.len() {
+            if blocked.len() == remaining.len() {
                 return Ok(blocked);
             }
             sleep(POLL_INTERVAL).await;
@@ -96,7 +110,7 @@ pub async fn wait(
     transfers::of_volumes(&label(volumes), &client, volumes, poll).await
 }
 
-/// Whether the agent is LOST. An agent that was removed is not, and a caller with a namespace cannot tell.
+/// Whether the agent is LOST. An agent that was removed is not, and a caller with a namespace cannot find that out.
 pub async fn is_lost(context: &Context, agent_id: &str) -> Result<bool, ClientError> {
     if context.is_confined() {
         return Ok(false);

@@ -12,8 +12,9 @@ use clap::{Args, Subcommand};
 use sandkeeper_cli_base::context::Context;
 use sandkeeper_cli_base::error::CliError;
 use sandkeeper_cli_base::output::note;
-use sandkeeper_cli_base::{human, parse};
+use sandkeeper_cli_base::parse;
 use sandkeeper_client::v1;
+use sandkeeper_system::unix_time;
 
 use super::target::RequestId;
 
@@ -164,7 +165,9 @@ pub async fn run(args: VolumeArgs, context: &Context) -> Result<(), CliError> {
                 size_bytes: size.unwrap_or_default(),
                 from_snapshot: from.unwrap_or_default(),
             };
-            output.response(&client.create_volume(request).await?, |answer| view::row(answer.volume.as_ref()))
+            output.response(&client.create_volume(request).await?, |response| {
+                view::row(response.volume.as_ref())
+            })
         }
         VolumeCommand::List { all_namespaces, agent } => {
             let request = v1::ListVolumesRequest {
@@ -173,15 +176,17 @@ pub async fn run(args: VolumeArgs, context: &Context) -> Result<(), CliError> {
                 read: Some(context.read()),
                 ..Default::default()
             };
-            output.response(&client.list_volumes(request).await?, |answer| match answer.volumes.as_slice() {
-                [] => "No volumes.".to_owned(),
-                volumes => view::rows(volumes, all_namespaces, human::now_nanos()),
+            output.response(&client.list_volumes(request).await?, |response| {
+                match response.volumes.as_slice() {
+                    [] => "No volumes.".to_owned(),
+                    volumes => view::rows(volumes, all_namespaces, unix_time::now_nanos()),
+                }
             })
         }
         VolumeCommand::Get { name } => {
-            let answer = client.get_volume(named(name), context.read()).await?;
-            let details = |volume| view::details(volume, human::now_nanos());
-            output.response(&answer, |_| answer.volume.as_ref().map_or_else(String::new, details))
+            let response = client.get_volume(named(name), context.read()).await?;
+            let details = |volume| view::details(volume, unix_time::now_nanos());
+            output.response(&response, |_| response.volume.as_ref().map_or_else(String::new, details))
         }
         VolumeCommand::Delete { name, id } => {
             let deleted = format!("Deleted volume {name}.");
@@ -194,7 +199,9 @@ pub async fn run(args: VolumeArgs, context: &Context) -> Result<(), CliError> {
                 r#ref: Some(named(name)),
                 size_bytes: size,
             };
-            output.response(&client.resize_volume(request).await?, |answer| view::row(answer.volume.as_ref()))
+            output.response(&client.resize_volume(request).await?, |response| {
+                view::row(response.volume.as_ref())
+            })
         }
         VolumeCommand::Checkpoint { name, no_wait } => checkpoint(named(name), no_wait, context).await,
         VolumeCommand::Unpin { name, force, id } => unpin(named(name), force, id, context).await,
@@ -206,14 +213,14 @@ pub async fn run(args: VolumeArgs, context: &Context) -> Result<(), CliError> {
 }
 
 async fn checkpoint(target: v1::VolumeRef, no_wait: bool, context: &Context) -> Result<(), CliError> {
-    let answer = if no_wait {
+    let response = if no_wait {
         context.client.checkpoint_volume(v1::CheckpointVolumeRequest { r#ref: Some(target), no_wait }).await?
     } else {
-        checkpoints::make(std::slice::from_ref(&target), context).await?;
+        checkpoints::create(std::slice::from_ref(&target), context).await?;
         let found = context.client.get_volume(target, v1::ReadOptions::default()).await?;
         v1::CheckpointVolumeResponse { header: found.header, volume: found.volume }
     };
-    context.output.response(&answer, |answer| view::row(answer.volume.as_ref()))
+    context.output.response(&response, |response| view::row(response.volume.as_ref()))
 }
 
 async fn revert(
@@ -237,16 +244,16 @@ async fn revert(
         )));
     }
     let request = v1::RevertVolumeRequest { request_id: id.request_id, r#ref: Some(target), snapshot };
-    context
-        .output
-        .response(&context.client.revert_volume(request).await?, |answer| view::row(answer.volume.as_ref()))
+    context.output.response(&context.client.revert_volume(request).await?, |response| {
+        view::row(response.volume.as_ref())
+    })
 }
 
 async fn unpin(target: v1::VolumeRef, force: bool, id: RequestId, context: &Context) -> Result<(), CliError> {
     let found = context.client.get_volume(target.clone(), v1::ReadOptions::default()).await?;
     let volume = found.volume.clone().unwrap_or_default();
-    let loss = view::loss(&volume, human::now_nanos());
-    let answer = if force {
+    let loss = view::loss(&volume, unix_time::now_nanos());
+    let response = if force {
         context
             .client
             .unpin_volume(v1::UnpinVolumeRequest { request_id: id.request_id, r#ref: Some(target) })
@@ -271,5 +278,5 @@ async fn unpin(target: v1::VolumeRef, force: bool, id: RequestId, context: &Cont
     } else {
         note(format!("Volume {} is not pinned.", volume.name));
     }
-    context.output.response(&answer, |answer| view::row(answer.volume.as_ref()))
+    context.output.response(&response, |response| view::row(response.volume.as_ref()))
 }

@@ -3,9 +3,9 @@
 use clap::{Args, Subcommand};
 use sandkeeper_cli_base::context::Context;
 use sandkeeper_cli_base::error::CliError;
-use sandkeeper_cli_base::human;
 use sandkeeper_cli_base::output::note;
 use sandkeeper_client::v1;
+use sandkeeper_system::unix_time;
 
 use super::view;
 use crate::cmd::target::RequestId;
@@ -76,7 +76,7 @@ pub async fn run(args: SnapshotArgs, context: &Context) -> Result<(), CliError> 
             // The checkpoint is made here, where its progress can be shown.
             let exists = exists(&name, context).await?;
             if !from_last_checkpoint && !exists {
-                checkpoints::make(std::slice::from_ref(&volume), context).await?;
+                checkpoints::create(std::slice::from_ref(&volume), context).await?;
             }
             let request = v1::CreateVolumeSnapshotRequest {
                 volume: Some(volume),
@@ -85,12 +85,12 @@ pub async fn run(args: SnapshotArgs, context: &Context) -> Result<(), CliError> 
                 // If an existing snapshot is deleted meanwhile, the server makes the checkpoint.
                 from_last_checkpoint: from_last_checkpoint || !exists,
             };
-            let answer = client.create_volume_snapshot(request).await?;
-            if answer.existed {
+            let response = client.create_volume_snapshot(request).await?;
+            if response.existed {
                 note("The snapshot already exists; its contents are unchanged.");
             }
-            output.response(&answer, |answer| {
-                view::snapshot_rows(answer.snapshot.as_slice(), false, human::now_nanos())
+            output.response(&response, |response| {
+                view::snapshot_rows(response.snapshot.as_slice(), false, unix_time::now_nanos())
             })
         }
         SnapshotCommand::List { all_namespaces } => {
@@ -99,10 +99,10 @@ pub async fn run(args: SnapshotArgs, context: &Context) -> Result<(), CliError> 
                 read: Some(context.read()),
                 ..Default::default()
             };
-            let answer = client.list_volume_snapshots(request).await?;
-            output.response(&answer, |answer| match answer.snapshots.as_slice() {
+            let response = client.list_volume_snapshots(request).await?;
+            output.response(&response, |response| match response.snapshots.as_slice() {
                 [] => "No snapshots.".to_owned(),
-                snapshots => view::snapshot_rows(snapshots, all_namespaces, human::now_nanos()),
+                snapshots => view::snapshot_rows(snapshots, all_namespaces, unix_time::now_nanos()),
             })
         }
         SnapshotCommand::Delete { name, id } => {

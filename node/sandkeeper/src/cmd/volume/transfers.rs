@@ -4,15 +4,12 @@ use std::cell::RefCell;
 use std::convert::Infallible;
 use std::time::Duration;
 
-use sandkeeper_cli_base::output::with_steps;
+use sandkeeper_cli_base::output::{ByteCount, Step, with_steps};
 use sandkeeper_client::{Client, ClientError, v1};
 use tokio::time::sleep;
 
 /// The interval between queries. A wait that is shorter than this makes none.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-
-/// The text and the byte counts of a progress report.
-type Step = (String, (u64, u64));
 
 /// Runs `work`. If it is slow, reports `what`, or the transfers of the sandbox's volumes while there are any.
 pub async fn of_sandbox<T>(
@@ -66,7 +63,7 @@ async fn report<T>(
             sleep(POLL_INTERVAL).await;
             match volumes().await {
                 Ok(volumes) if volumes.is_empty() => break,
-                Ok(volumes) => drop(current.replace(step(what, &volumes))),
+                Ok(volumes) => *current.borrow_mut() = step(what, &volumes),
                 // `work` reports the errors that matter.
                 Err(_) => {}
             }
@@ -93,7 +90,8 @@ fn step(what: &str, volumes: &[v1::Volume]) -> Step {
         done += transfer.done_bytes.min(transfer.total_bytes);
         total += transfer.total_bytes;
     }
-    if parts.is_empty() { (what.to_owned(), (0, 0)) } else { (parts.join(", "), (done, total)) }
+    let what = if parts.is_empty() { what.to_owned() } else { parts.join(", ") };
+    Step { what, bytes: ByteCount { done, total } }
 }
 
 /// `uploading` or `downloading`.
@@ -118,12 +116,18 @@ mod tests {
             }),
             ..Default::default()
         };
-        assert_eq!(step("waiting", &[v1::Volume::default()]), ("waiting".to_owned(), (0, 0)));
+        assert_eq!(
+            step("waiting", &[v1::Volume::default()]),
+            Step { what: "waiting".to_owned(), bytes: ByteCount::default() }
+        );
         let volumes = [
             volume("a", v1::TransferDirection::Download, ""),
             volume("b", v1::TransferDirection::Upload, "timed out"),
         ];
         let text = "downloading a, uploading b (retrying: timed out)";
-        assert_eq!(step("waiting", &volumes), (text.to_owned(), (2, 8)));
+        assert_eq!(
+            step("waiting", &volumes),
+            Step { what: text.to_owned(), bytes: ByteCount { done: 2, total: 8 } }
+        );
     }
 }

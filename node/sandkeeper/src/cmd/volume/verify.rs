@@ -8,7 +8,7 @@ use clap::{ArgGroup, Args};
 use sandkeeper_cli_base::context::Context;
 use sandkeeper_cli_base::error::CliError;
 use sandkeeper_cli_base::human;
-use sandkeeper_cli_base::output::{self, note, with_steps};
+use sandkeeper_cli_base::output::{self, ByteCount, Step, note, with_steps};
 use sandkeeper_client::VolumeResultStream;
 use sandkeeper_client::v1::{self, CheckpointHealth};
 
@@ -69,7 +69,7 @@ pub async fn run(args: VerifyArgs, context: &Context) -> Result<(), CliError> {
     } else {
         "add --repair to repair from the agents' copies"
     };
-    require_whole(&found, advice)
+    require_undamaged(&found, advice)
 }
 
 /// Runs `volume adopt`.
@@ -77,7 +77,7 @@ pub async fn adopt(context: &Context) -> Result<(), CliError> {
     let found = collect("copying", context.client.adopt_volumes().await?).await?;
     let summary = format!("Went through {} and copied {}", amount(&found), human::bytes(found.read_bytes));
     context.output.response(&found, |found| table(found, false, &summary))?;
-    require_whole(
+    require_undamaged(
         &found,
         "run `sandkeeper volume verify --all --read-data --repair`, and then this command again",
     )?;
@@ -104,7 +104,10 @@ async fn collect(verb: &str, mut stream: VolumeResultStream) -> Result<v1::Volum
     let all = RefCell::new(v1::VolumeResults::default());
     let step = || {
         let all = all.borrow();
-        (format!("{verb}, {} of {} done", all.results.len(), all.total), (all.read_bytes, 0))
+        Step {
+            what: format!("{verb}, {} of {} done", all.results.len(), all.total),
+            bytes: ByteCount { done: all.read_bytes, total: 0 },
+        }
     };
     let read = async {
         while let Some(v1::VolumeResults { results, total, read_bytes }) = stream.next().await? {
@@ -141,15 +144,15 @@ fn kind(result: &v1::VolumeResult) -> &'static str {
 }
 
 fn amount(found: &v1::VolumeResults) -> String {
-    let of =
+    let counted =
         |name: &str| human::count(found.results.iter().filter(|result| kind(result) == name).count(), name);
     if found.results.iter().any(|result| result.is_blob) {
-        return format!("{}, {} and {}", of("volume"), of("snapshot"), of("blob"));
+        return format!("{}, {} and {}", counted("volume"), counted("snapshot"), counted("blob"));
     }
-    format!("{} and {}", of("volume"), of("snapshot"))
+    format!("{} and {}", counted("volume"), counted("snapshot"))
 }
 
-fn require_whole(found: &v1::VolumeResults, advice: &str) -> Result<(), CliError> {
+fn require_undamaged(found: &v1::VolumeResults, advice: &str) -> Result<(), CliError> {
     const FOR_BLOBS: &str = "put the objects back if you can, and run `sandkeeper volume verify --all --read-data \
         --repair`; then import, push or build the images that are still damaged again, or delete and prune them";
     let problem = |(is_blob, what, advice): (bool, &str, &str)| {

@@ -2,12 +2,14 @@
 
 use sandkeeper_cli_base::{human, output};
 use sandkeeper_client::v1;
+use sandkeeper_system::unix_time;
 
 use crate::cmd::volume::transfers;
 
 /// A table with the volume of a response.
 pub fn row(volume: Option<&v1::Volume>) -> String {
-    volume.map_or_else(String::new, |volume| rows(std::slice::from_ref(volume), false, human::now_nanos()))
+    volume
+        .map_or_else(String::new, |volume| rows(std::slice::from_ref(volume), false, unix_time::now_nanos()))
 }
 
 /// A table of volumes.

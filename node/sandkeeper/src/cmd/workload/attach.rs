@@ -16,11 +16,11 @@ use crate::cmd::target::Target;
 use crate::cmd::volume::transfers;
 
 /// How long to wait for the sandbox to start, unless `--deadline` is set.
-pub const START: Duration = Duration::from_mins(5);
+pub const START_TIMEOUT: Duration = Duration::from_mins(5);
 /// How long to wait for the exit after the output stream is lost. This is the servers' maximum.
-const LONGEST: Duration = Duration::from_hours(24);
+const MAX_EXIT_TIMEOUT: Duration = Duration::from_hours(24);
 /// How long to wait for the exit status, which reaches the cluster shortly after the output ends.
-const REPORT: Duration = Duration::from_secs(30);
+const EXIT_REPORT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Stream a sandbox's output and exit with its exit code
 ///
@@ -47,15 +47,15 @@ pub async fn run(args: &AttachArgs, context: &Context) -> Result<(), CliError> {
     let name = args.target.name.clone().or(args.target.sandbox_id.clone()).unwrap_or_default();
     // Use the ID: another sandbox may take the name before this one exits.
     let sandbox_id = context.client.get(target, context.read()).await?.sandbox.unwrap_or_default().sandbox_id;
-    let this = v1::SandboxRef { sandbox_id, ..v1::SandboxRef::default() };
-    follow(&name, this, args.tail, START, context).await
+    let sandbox_ref = v1::SandboxRef { sandbox_id, ..v1::SandboxRef::default() };
+    follow(&name, sandbox_ref, args.tail, START_TIMEOUT, context).await
 }
 
 /// Streams a sandbox's output, starting with the last `tail` lines, and returns its exit code. `timeout` limits the
 /// wait for it to start.
 pub async fn follow(
     name: &str,
-    this: v1::SandboxRef,
+    sandbox_ref: v1::SandboxRef,
     tail: Option<u32>,
     timeout: Duration,
     context: &Context,
@@ -64,50 +64,62 @@ pub async fn follow(
     let began = [&ended[..], &[Phase::Running, Phase::Terminating]].concat();
     let client = context.client_with_deadline(timeout);
     let what = format!("waiting for {name}");
-    let begun =
-        transfers::of_sandbox(&what, &context.client, &this, wait::or_stopped(&client, &this, &began))
-            .await?;
+    let begun = transfers::of_sandbox(
+        &what,
+        &context.client,
+        &sandbox_ref,
+        wait::or_stopped(&client, &sandbox_ref, &began),
+    )
+    .await?;
     let begun = begun.sandbox.unwrap_or_default();
     let logs = v1::StreamLogsRequest {
-        r#ref: Some(this.clone()),
+        r#ref: Some(sandbox_ref.clone()),
         follow: true,
         tail_lines: tail.unwrap_or_default(),
         since: since_when(tail, None)?,
         ..v1::StreamLogsRequest::default()
     };
-    let mut stream = None;
-    let shown = async { copy(stream.insert(context.client.logs(logs).await?)).await }.await;
-    let (mut is_whole, report) = match shown {
-        Ok(()) => (true, REPORT),
+    let (mut stream, shown) = match context.client.logs(logs).await {
+        Ok(mut stream) => {
+            let shown = copy(&mut stream).await;
+            (Some(stream), shown)
+        }
+        Err(error) => (None, Err(error.into())),
+    };
+    let (mut is_complete, exit_timeout) = match shown {
+        Ok(()) => (true, EXIT_REPORT_TIMEOUT),
         // A sandbox that never started, or is gone, may have no log. The reason is reported below.
-        Err(_) if matches!(begun.phase(), Phase::Gone | Phase::Stopped) => (true, REPORT),
-        Err(_) if begun.phase() == Phase::Failed && begun.exit_code.is_none() => (true, REPORT),
+        Err(_) if matches!(begun.phase(), Phase::Gone | Phase::Stopped) => (true, EXIT_REPORT_TIMEOUT),
+        Err(_) if begun.phase() == Phase::Failed && begun.exit_code.is_none() => (true, EXIT_REPORT_TIMEOUT),
         // The stream could not be resumed in time. The sandbox may still be running.
         Err(error @ CliError::Client(_)) => {
             output::report(&error);
             note(format!(
                 "lost the output stream of {name}; waiting for it to exit. Run `sandkeeper logs` to see its output meanwhile"
             ));
-            (false, LONGEST)
+            (false, MAX_EXIT_TIMEOUT)
         }
         // The local write failed.
         Err(error) => return Err(error),
     };
     let sandbox = loop {
-        let reached = wait::or_stopped(&context.client_with_deadline(report), &this, &ended).await?;
+        let reached =
+            wait::or_stopped(&context.client_with_deadline(exit_timeout), &sandbox_ref, &ended).await?;
         let reached = reached.sandbox.unwrap_or_default();
         // A lost agent gets one deadline to return.
         let back = [Phase::Running, Phase::Failed, Phase::Gone];
-        if reached.phase() != Phase::Lost || wait::or_stopped(&context.client, &this, &back).await.is_err() {
+        if reached.phase() != Phase::Lost
+            || wait::or_stopped(&context.client, &sandbox_ref, &back).await.is_err()
+        {
             break reached;
         }
     };
     if let Some(stream) = &mut stream {
         // The agent has reported the exit, so it is reachable again.
-        if !is_whole && sandbox.exit_code.is_some() {
-            is_whole = copy(stream).await.is_ok();
+        if !is_complete && sandbox.exit_code.is_some() {
+            is_complete = copy(stream).await.is_ok();
         }
-        is_whole &= stream.gaps() == 0;
+        is_complete &= stream.gaps() == 0;
     }
     // The exit code does not give the cause, such as running out of memory.
     let cause = sandbox.reason.split_once(": ").map(|(why, _)| why);
@@ -119,14 +131,14 @@ pub async fn follow(
     }
     match sandbox.exit_code {
         // Fail, so that a script does not mistake partial output for all of it.
-        Some(code) if !is_whole => Err(CliError::Incomplete(u8::try_from(code).unwrap_or(1).max(1))),
+        Some(code) if !is_complete => Err(CliError::Incomplete(u8::try_from(code).unwrap_or(1).max(1))),
         Some(0) => Ok(()),
         Some(code) => Err(CliError::Exit(u8::try_from(code).unwrap_or(1))),
         None => {
             let reason =
                 if sandbox.reason.is_empty() { String::new() } else { format!(": {}", sandbox.reason) };
             note(format!("error: {name} is {}{reason}", human::phase(&sandbox)));
-            if is_whole { Err(CliError::Shown) } else { Err(CliError::Incomplete(1)) }
+            if is_complete { Err(CliError::Shown) } else { Err(CliError::Incomplete(1)) }
         }
     }
 }

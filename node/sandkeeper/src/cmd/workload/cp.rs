@@ -10,7 +10,7 @@ use sandkeeper_archive::{Owner, PackOptions, Place, UnpackOptions, pack_with, to
 use sandkeeper_cli_base::context::Context;
 use sandkeeper_cli_base::error::CliError;
 use sandkeeper_cli_base::interrupt::Interrupt;
-use sandkeeper_cli_base::output::{Pipe, with_bar};
+use sandkeeper_cli_base::output::{ByteCount, Pipe, with_bar};
 use sandkeeper_client::{Bytes, Exec, ExecEvent, ExecOutput, ExecTask, v1};
 use tokio::sync::mpsc;
 use tokio::task::spawn_blocking;
@@ -19,9 +19,9 @@ use super::sandbox_path::SandboxPath;
 use crate::cmd::target;
 
 /// The size of a stream's chunks, in bytes.
-const PIECE: usize = 64 * 1024;
+const CHUNK_BYTES: usize = 64 * 1024;
 /// The most chunks buffered between the network and the disk.
-const AHEAD: usize = 16;
+const BUFFERED_CHUNKS: usize = 16;
 /// The most bytes of the sandbox's error message that are kept.
 const MAX_ERROR_BYTES: usize = 16 * 1024;
 
@@ -58,7 +58,7 @@ pub struct CpArgs {
 /// One end of a copy.
 #[derive(Debug, PartialEq, Eq)]
 enum End {
-    Here(PathBuf),
+    Local(PathBuf),
     /// Standard input or output.
     Stream,
     Sandbox {
@@ -71,7 +71,7 @@ fn end(text: &str) -> End {
     match SandboxPath::split(text) {
         Some(SandboxPath { name, path }) => End::Sandbox { name, path },
         None if text == "-" => End::Stream,
-        None => End::Here(text.into()),
+        None => End::Local(text.into()),
     }
 }
 
@@ -91,25 +91,25 @@ pub async fn run(args: CpArgs, context: &Context) -> Result<(), CliError> {
     let what = format!("copying {} to {}", args.source, args.destination);
     let copied = Arc::new(AtomicU64::new(0));
     let counted = Arc::clone(&copied);
-    let seen = || (copied.load(Ordering::Relaxed), 0);
+    let progress = || ByteCount { done: copied.load(Ordering::Relaxed), total: 0 };
     let start = async |name: String, task| {
         Ok::<_, CliError>(context.client.exec(target::named(&name, context).await?, task).await?)
     };
     let user = args.user.unwrap_or_default();
     let keep_owners = args.archive;
     match (end(&args.source), end(&args.destination)) {
-        (End::Sandbox { name, path }, to @ (End::Here(_) | End::Stream)) => {
+        (End::Sandbox { name, path }, to @ (End::Local(_) | End::Stream)) => {
             let options = local_options(&path, keep_owners);
 let exec = start(name, ExecTask::ReadFiles(v1::ReadFiles { path, user, allow_changes: args.allow_changes })).await?;
-            with_bar(&what, seen, receive(exec, to, options, counted)).await
+            with_bar(&what, progress, receive(exec, to, options, counted)).await
         }
-        (from @ (End::Here(_) | End::Stream), End::Sandbox { name, path }) => {
+        (from @ (End::Local(_) | End::Stream), End::Sandbox { name, path }) => {
             let into_directory = from == End::Stream;
             let task = v1::WriteFiles { path, into_directory, user, keep_owners };
 let exec = start(name, ExecTask::WriteFiles(task)).await?;
             let mut options = PackOptions::default();
             options.allow_changes = args.allow_changes;
-            with_bar(&what, seen, send(exec, from, options, counted)).await
+            with_bar(&what, progress, send(exec, from, options, counted)).await
         }
         (End::Sandbox { .. }, End::Sandbox { .. }) => Err(CliError::Usage(
             "cannot copy between two sandboxes directly; use a pipe: `sandkeeper cp a:PATH - | sandkeeper cp - b:PATH`"
@@ -122,19 +122,19 @@ let exec = start(name, ExecTask::WriteFiles(task)).await?;
 /// Copies into the sandbox.
 async fn send(exec: Exec, from: End, options: PackOptions, copied: Arc<AtomicU64>) -> Result<(), CliError> {
     let (input, output) = exec.split();
-    let (sender, mut pieces) = mpsc::channel::<Bytes>(AHEAD);
+    let (sender, mut chunks) = mpsc::channel::<Bytes>(BUFFERED_CHUNKS);
     let packing = spawn_blocking(move || -> anyhow::Result<()> {
-        let mut stream = BufWriter::with_capacity(PIECE, Sending(sender));
+        let mut stream = BufWriter::with_capacity(CHUNK_BYTES, ChannelWriter(sender));
         match from {
-            End::Here(path) => pack_with(&path, &mut stream, &options)?,
+            End::Local(path) => pack_with(&path, &mut stream, &options)?,
             _ => drop(io::copy(&mut io::stdin().lock(), &mut stream)?),
         }
         Ok(stream.flush()?)
     });
     let sending = async {
-        while let Some(piece) = pieces.recv().await {
-            copied.fetch_add(piece.len() as u64, Ordering::Relaxed);
-            if !input.write(piece).await {
+        while let Some(chunk) = chunks.recv().await {
+            copied.fetch_add(chunk.len() as u64, Ordering::Relaxed);
+            if !input.write(chunk).await {
                 // The sandbox side has exited, and its output gives the reason.
                 std::future::pending().await
             }
@@ -147,19 +147,19 @@ async fn send(exec: Exec, from: End, options: PackOptions, copied: Arc<AtomicU64
         std::future::pending().await
     };
     tokio::select! {
-        ended = the_end(output) => ended,
+        ended = wait_for_exit(output) => ended,
         error = sending => Err(error.into()),
     }
 }
 
 /// Waits for the end of a copy that has no output.
-async fn the_end(mut output: ExecOutput) -> Result<(), CliError> {
+async fn wait_for_exit(mut output: ExecOutput) -> Result<(), CliError> {
     let mut stderr = Vec::new();
     loop {
         match output.next().await? {
             ExecEvent::Stdout(_) => {}
             ExecEvent::Stderr(bytes) => keep_error(&mut stderr, &bytes),
-            ExecEvent::Exited(code) => return verdict(code, &stderr),
+            ExecEvent::Exited(code) => return exit_result(code, &stderr),
         }
     }
 }
@@ -168,7 +168,7 @@ fn keep_error(stderr: &mut Vec<u8>, bytes: &[u8]) {
     stderr.extend(bytes.iter().take(MAX_ERROR_BYTES - stderr.len()));
 }
 
-fn verdict(code: i32, stderr: &[u8]) -> Result<(), CliError> {
+fn exit_result(code: i32, stderr: &[u8]) -> Result<(), CliError> {
     let stderr = String::from_utf8_lossy(stderr);
     match (code, stderr.trim()) {
         (0, _) => Ok(()),
@@ -185,12 +185,12 @@ async fn receive(
     copied: Arc<AtomicU64>,
 ) -> Result<(), CliError> {
     let (_, output) = exec.split();
-    let End::Here(path) = to else { return pass_on(output, copied).await };
-    let (sender, pieces) = mpsc::channel(AHEAD);
+    let End::Local(path) = to else { return write_to_stdout(output, copied).await };
+    let (sender, chunks) = mpsc::channel(BUFFERED_CHUNKS);
     let unpacking = spawn_blocking(move || {
-        unpack_with(Receiving { pieces, rest: Bytes::new() }, Place::At(&path), &options)
+        unpack_with(ChannelReader { chunks, rest: Bytes::new() }, Place::At(&path), &options)
     });
-    let received = Interrupt::listen()?.unless(hear(output, &sender, &copied)).await;
+    let received = Interrupt::listen()?.unless(feed_unpacker(output, &sender, &copied)).await;
     if let Err(error) = &received {
         // Fail the unpacker, so that a partial copy does not look complete.
         let _ = sender.send(Err(io::Error::other(format!("{error:?}")))).await;
@@ -202,7 +202,7 @@ async fn receive(
 }
 
 /// Forwards the stream to the unpacker until either side stops.
-async fn hear(
+async fn feed_unpacker(
     mut output: ExecOutput,
     sender: &mpsc::Sender<io::Result<Bytes>>,
     copied: &AtomicU64,
@@ -218,13 +218,13 @@ async fn hear(
                 }
             }
             ExecEvent::Stderr(bytes) => keep_error(&mut stderr, &bytes),
-            ExecEvent::Exited(code) => return verdict(code, &stderr),
+            ExecEvent::Exited(code) => return exit_result(code, &stderr),
         }
     }
 }
 
 /// Writes a stream to standard output as it is.
-async fn pass_on(mut output: ExecOutput, copied: Arc<AtomicU64>) -> Result<(), CliError> {
+async fn write_to_stdout(mut output: ExecOutput, copied: Arc<AtomicU64>) -> Result<(), CliError> {
     let mut stderr = Vec::new();
     loop {
         match output.next().await? {
@@ -233,15 +233,15 @@ async fn pass_on(mut output: ExecOutput, copied: Arc<AtomicU64>) -> Result<(), C
                 Pipe::Stdout.write(bytes).await?;
             }
             ExecEvent::Stderr(bytes) => keep_error(&mut stderr, &bytes),
-            ExecEvent::Exited(code) => return verdict(code, &stderr),
+            ExecEvent::Exited(code) => return exit_result(code, &stderr),
         }
     }
 }
 
 /// A blocking writer that sends to a channel.
-struct Sending(mpsc::Sender<Bytes>);
+struct ChannelWriter(mpsc::Sender<Bytes>);
 
-impl Write for Sending {
+impl Write for ChannelWriter {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.0.blocking_send(Bytes::copy_from_slice(bytes)).map_err(|_| io::ErrorKind::BrokenPipe)?;
         Ok(bytes.len())
@@ -253,16 +253,16 @@ impl Write for Sending {
 }
 
 /// A blocking reader that receives from a channel.
-struct Receiving {
-    pieces: mpsc::Receiver<io::Result<Bytes>>,
+struct ChannelReader {
+    chunks: mpsc::Receiver<io::Result<Bytes>>,
     rest: Bytes,
 }
 
-impl Read for Receiving {
+impl Read for ChannelReader {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         while self.rest.is_empty() {
-            match self.pieces.blocking_recv() {
-                Some(piece) => self.rest = piece?,
+            match self.chunks.blocking_recv() {
+                Some(chunk) => self.rest = chunk?,
                 None => return Ok(0),
             }
         }
@@ -283,10 +283,10 @@ mod tests {
             ("web:/etc", sandbox("web", "/etc")),
             ("web:a:b", sandbox("web", "a:b")),
             ("web:", sandbox("web", ".")),
-            ("./a:b", End::Here("./a:b".into())),
-            ("/a:b", End::Here("/a:b".into())),
-            (":a", End::Here(":a".into())),
-            ("a", End::Here("a".into())),
+            ("./a:b", End::Local("./a:b".into())),
+            ("/a:b", End::Local("/a:b".into())),
+            (":a", End::Local(":a".into())),
+            ("a", End::Local("a".into())),
             ("-", End::Stream),
         ] {
             assert_eq!(end(text), meant, "{text}");

@@ -106,7 +106,7 @@ async fn exec(args: ExecArgs, context: &Context) -> Result<i32, CliError> {
     if args.tty {
         allocate_terminal(&mut command, args.detach.then_some(DEFAULT_SIZE));
     }
-    let streams = Streams::of(&command);
+    let streams = Streams::new(&command);
     let timeout = args.timeout.map(TryInto::try_into).transpose();
     let timeout = timeout.map_err(|_| CliError::Usage("--timeout must be at most 365 days".to_owned()))?;
     let name = args.process_name.unwrap_or_default();

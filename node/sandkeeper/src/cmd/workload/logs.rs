@@ -7,7 +7,7 @@ use jiff::Timestamp;
 use sandkeeper_cli_base::context::Context;
 use sandkeeper_cli_base::error::CliError;
 use sandkeeper_cli_base::output::{Pipe, note};
-use sandkeeper_cli_base::parse;
+use sandkeeper_cli_base::parse::{self, ParseError};
 use sandkeeper_client::{LogStream, v1};
 
 use crate::cmd::target::Target;
@@ -39,7 +39,7 @@ pub struct LogsArgs {
 }
 
 /// Parses a duration, or a time as the duration since then.
-fn since(text: &str) -> Result<Duration, String> {
+fn since(text: &str) -> Result<Duration, ParseError> {
     let Ok(time) = text.parse::<Timestamp>() else { return parse::duration(text) };
     Ok(Duration::try_from(Timestamp::now().duration_since(time)).unwrap_or_default())
 }
@@ -72,9 +72,10 @@ pub fn since_when(
 pub async fn copy(logs: &mut LogStream) -> Result<(), CliError> {
     let mut gaps = logs.gaps();
     while let Some(piece) = logs.next().await? {
-        if std::mem::replace(&mut gaps, logs.gaps()) < logs.gaps() {
+        if logs.gaps() > gaps {
             note("warning: some output is missing here: the log was rotated or truncated before it was read");
         }
+        gaps = logs.gaps();
         Pipe::Stdout.write(piece).await?;
     }
     Ok(())
@@ -89,6 +90,6 @@ mod tests {
         assert_eq!(since("10m"), Ok(Duration::from_mins(10)));
         assert!(since("2020-01-01T00:00:00Z").unwrap() > Duration::from_hours(24 * 365));
         assert_eq!(since("2999-01-01T00:00:00Z"), Ok(Duration::ZERO));
-        assert!(since("yesterday").unwrap_err().contains("not a duration"));
+        assert!(since("yesterday").unwrap_err().to_string().contains("not a duration"));
     }
 }

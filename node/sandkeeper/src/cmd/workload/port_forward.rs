@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::{Context as _, anyhow};
 use clap::Args;
 use futures::stream::{self, FuturesUnordered};
-use futures::{FutureExt as _, StreamExt as _};
+use futures::{FutureExt as _, Stream, StreamExt as _};
 use sandkeeper_cli_base::context::Context;
 use sandkeeper_cli_base::error::CliError;
 use sandkeeper_cli_base::human;
@@ -22,9 +22,9 @@ use crate::cmd::support::version_check::explain_no_tasks;
 use crate::cmd::target::{by_id, named};
 
 /// The most bytes that are read from a connection at once.
-const CHUNK: usize = 64 * 1024;
+const READ_BYTES: usize = 64 * 1024;
 /// The pause after a failed accept.
-const PAUSE: Duration = Duration::from_millis(100);
+const ACCEPT_RETRY_PAUSE: Duration = Duration::from_millis(100);
 
 /// Forward local TCP ports to a sandbox
 ///
@@ -45,7 +45,7 @@ pub struct PortForwardArgs {
     name: String,
     /// LOCAL:REMOTE, or PORT for the same port on both sides, or :REMOTE for any free local port
     #[arg(value_name = "LOCAL:REMOTE", required = true, value_parser = mapping)]
-    ports: Vec<(u16, u16)>,
+    ports: Vec<PortMapping>,
     /// Local address to listen on. Anybody who can connect to it reaches the sandbox with your credentials
     #[arg(long, value_name = "IP", default_value = "127.0.0.1")]
     address: IpAddr,
@@ -58,29 +58,48 @@ struct Forwarded {
     remote_port: u16,
 }
 
-/// The local port, which is 0 for any, and the remote port.
-fn mapping(text: &str) -> Result<(u16, u16), String> {
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct PortMapping {
+    /// 0 for any free port.
+    local: u16,
+    remote: u16,
+}
+
+/// A local socket whose connections lead to a port of the sandbox.
+struct Listener {
+    socket: TcpListener,
+    remote_port: u16,
+}
+
+/// Which end has broken a connection.
+enum RelayError {
+    Local,
+    Remote(ClientError),
+}
+
+fn mapping(text: &str) -> Result<PortMapping, String> {
     let (local, remote) = text.split_once(':').unwrap_or((text, text));
     match (if local.is_empty() { Ok(0) } else { local.parse() }, remote.parse()) {
-        (Ok(local), Ok(remote @ 1..)) => Ok((local, remote)),
+        (Ok(local), Ok(remote @ 1..)) => Ok(PortMapping { local, remote }),
         _ => Err(format!("`{text}` is not LOCAL:REMOTE, PORT or :REMOTE with ports from 1 to 65535")),
     }
 }
 
 /// Listens, and forwards connections until a signal arrives.
 pub async fn run(args: &PortForwardArgs, context: &Context) -> Result<(), CliError> {
-    let sandbox = by_id(&find(args, context).await?);
+    let sandbox = by_id(&find_reachable(args, context).await?);
     let mut interrupt = Interrupt::listen()?;
+    // Each connection takes a file descriptor.
     sandkeeper_daemons::service::allow_open_files();
     let mut listeners = Vec::new();
     let mut forwarded = Vec::new();
-    for &(local, remote_port) in &args.ports {
+    for &PortMapping { local, remote: remote_port } in &args.ports {
         let address = SocketAddr::new(args.address, local);
-        let listener = TcpListener::bind(address).await.map_err(|error| {
+        let socket = TcpListener::bind(address).await.map_err(|error| {
             anyhow!("cannot listen on {address}: {error}; choose another local port, or any free one with :{remote_port}")
         })?;
-        forwarded.push(Forwarded { local_address: listener.local_addr()?, remote_port });
-        listeners.push((listener, remote_port));
+        forwarded.push(Forwarded { local_address: socket.local_addr()?, remote_port });
+        listeners.push(Listener { socket, remote_port });
     }
     if context.output.is_table() {
         let line = |port: &Forwarded| {
@@ -97,13 +116,13 @@ pub async fn run(args: &PortForwardArgs, context: &Context) -> Result<(), CliErr
 }
 
 /// Finds the sandbox, and rejects what no connection could reach.
-async fn find(args: &PortForwardArgs, context: &Context) -> Result<v1::Sandbox, CliError> {
+async fn find_reachable(args: &PortForwardArgs, context: &Context) -> Result<v1::Sandbox, CliError> {
     let target = named(&args.name, context).await?;
     let sandbox =
         context.client.get(target, context.read()).await?.sandbox.context("the response has no sandbox")?;
     // The first connection wakes such a sandbox.
     let resumes = sandbox.phase() == v1::Phase::Suspended
-        && sandbox.options.as_ref().is_some_and(|all| all.auto_resume);
+        && sandbox.options.as_ref().is_some_and(|options| options.auto_resume);
     let wakes = sandbox.idle_timed_out || resumes;
     if !wakes
         && !matches!(
@@ -116,9 +135,15 @@ async fn find(args: &PortForwardArgs, context: &Context) -> Result<v1::Sandbox, 
             anyhow!("cannot forward to sandbox {}: it is {phase}, and must be RUNNING", args.name).into()
         );
     }
-    let mut foreign =
-        args.ports.iter().filter(|(_, port)| !sandbox.exposed_ports.contains(&i32::from(*port)));
-    if let (v1::NetworkMode::Host, Some((_, port))) = (sandbox.network(), foreign.next()) {
+    // On the host's network, any other port would belong to the agent's machine.
+    let undeclared = args
+        .ports
+        .iter()
+        .map(|mapping| mapping.remote)
+        .find(|port| !sandbox.exposed_ports.contains(&i32::from(*port)));
+    if sandbox.network() == v1::NetworkMode::Host
+        && let Some(port) = undeclared
+    {
         return Err(anyhow!(
             "cannot forward to port {port}: sandbox {} uses the host's network, and that is not one of its ports; create \
              it with --port {port}, or with a network of its own",
@@ -130,19 +155,15 @@ async fn find(args: &PortForwardArgs, context: &Context) -> Result<v1::Sandbox, 
 }
 
 /// Accepts and forwards connections. Returns an error that every later connection would get too.
-async fn serve(listeners: &[(TcpListener, u16)], client: &Client, sandbox: &v1::SandboxRef) -> ClientError {
-    let mut incoming = stream::select_all(listeners.iter().map(|listening| {
-        Box::pin(stream::unfold(listening, |listening| async move {
-            Some(((accept(&listening.0).await, listening.1), listening))
-        }))
-    }));
-    let mut open = FuturesUnordered::new();
+async fn serve(listeners: &[Listener], client: &Client, sandbox: &v1::SandboxRef) -> ClientError {
+    let mut incoming = stream::select_all(listeners.iter().map(|listener| Box::pin(listener.incoming())));
+    let mut connections = FuturesUnordered::new();
     loop {
         tokio::select! {
             Some((socket, port)) = incoming.next() => {
-                open.push(forward(socket, client, sandbox, port).map(move |result| (port, result)));
+                connections.push(forward(socket, client, sandbox, port).map(move |result| (port, result)));
             }
-            Some((port, result)) = open.next() => match result {
+            Some((port, result)) = connections.next() => match result {
                 Ok(()) => {}
                 Err(error) if is_permanent(&error) => return error,
                 Err(error) => note(format!("warning: a connection to port {port} failed: {error}")),
@@ -151,13 +172,21 @@ async fn serve(listeners: &[(TcpListener, u16)], client: &Client, sandbox: &v1::
     }
 }
 
+impl Listener {
+    /// Its connections, each with the port that it leads to. The stream never ends.
+    fn incoming(&self) -> impl Stream<Item = (TcpStream, u16)> {
+        stream::repeat(()).then(move |()| async move { (accept(&self.socket).await, self.remote_port) })
+    }
+}
+
+/// Waits for a connection. An error, such as a lack of file descriptors, may pass, so it is only reported.
 async fn accept(listener: &TcpListener) -> TcpStream {
     loop {
         match listener.accept().await {
             Ok((socket, _)) => return socket,
             Err(error) => note(format!("warning: cannot accept a connection: {error}")),
         }
-        sleep(PAUSE).await;
+        sleep(ACCEPT_RETRY_PAUSE).await;
     }
 }
 
@@ -175,38 +204,38 @@ async fn forward(
 ) -> Result<(), ClientError> {
     let result = match client.forward_port(sandbox.clone(), port).await {
         Ok((writer, reader)) => relay(&mut socket, writer, reader).await,
-        Err(error) => Err(Some(error)),
+        Err(error) => Err(RelayError::Remote(error)),
     };
     if result.is_err() {
         // This fails only if the connection is gone already.
         let _ = socket.set_zero_linger();
     }
-    result.err().flatten().map_or(Ok(()), Err)
+    match result {
+        Ok(()) | Err(RelayError::Local) => Ok(()),
+        Err(RelayError::Remote(error)) => Err(error),
+    }
 }
 
-/// Copies both directions until each is closed. An error of `None` means that the local peer broke the connection.
-async fn relay(
-    socket: &mut TcpStream,
-    writer: PortWriter,
-    mut reader: PortReader,
-) -> Result<(), Option<ClientError>> {
-    socket.set_nodelay(true).map_err(|_| None)?;
+/// Copies both directions until each is closed.
+async fn relay(socket: &mut TcpStream, writer: PortWriter, mut reader: PortReader) -> Result<(), RelayError> {
+    socket.set_nodelay(true).map_err(|_| RelayError::Local)?;
     let (mut from_peer, mut to_peer) = socket.split();
     let send = async move {
-        let mut buffer = vec![0; CHUNK];
+        let mut buffer = vec![0; READ_BYTES];
         loop {
-            let read = from_peer.read(&mut buffer).await.map_err(|_| None)?;
+            let read = from_peer.read(&mut buffer).await.map_err(|_| RelayError::Local)?;
+            // Returning drops the writer. If the remote end has failed, the reader reports that.
             if read == 0 || !writer.write(Bytes::copy_from_slice(&buffer[..read])).await {
-                return Ok::<(), Option<ClientError>>(());
+                return Ok::<(), RelayError>(());
             }
         }
     };
     let receive = async move {
-        while let Some(bytes) = reader.next().await.map_err(Some)? {
-            to_peer.write_all(&bytes).await.map_err(|_| None)?;
+        while let Some(bytes) = reader.next().await.map_err(RelayError::Remote)? {
+            to_peer.write_all(&bytes).await.map_err(|_| RelayError::Local)?;
         }
-        to_peer.shutdown().await.map_err(|_| None)?;
-        reader.finish().await.map_err(Some)
+        to_peer.shutdown().await.map_err(|_| RelayError::Local)?;
+        reader.finish().await.map_err(RelayError::Remote)
     };
     tokio::try_join!(send, receive).map(drop)
 }
@@ -217,9 +246,9 @@ mod tests {
 
     #[test]
     fn ports_are_mapped_as_kubectl_maps_them() {
-        assert_eq!(mapping("8080:80"), Ok((8080, 80)));
-        assert_eq!(mapping("80"), Ok((80, 80)));
-        assert_eq!(mapping(":80"), Ok((0, 80)));
+        assert_eq!(mapping("8080:80"), Ok(PortMapping { local: 8080, remote: 80 }));
+        assert_eq!(mapping("80"), Ok(PortMapping { local: 80, remote: 80 }));
+        assert_eq!(mapping(":80"), Ok(PortMapping { local: 0, remote: 80 }));
         for text in ["", ":", "0", "80:", "80:0", "65536:80", "a:b", "1:2:3"] {
             assert!(mapping(text).is_err(), "{text}");
         }

@@ -15,9 +15,9 @@ use sandkeeper_client::{Bytes, ExecEvent, ExecOutput, Reason, v1};
 use tokio::sync::mpsc;
 
 /// The most bytes that are read from standard input at once.
-const CHUNK: usize = 64 * 1024;
+const READ_BYTES: usize = 64 * 1024;
 /// The most messages of output that wait to be written.
-const AHEAD: usize = 8;
+const MAX_QUEUED_OUTPUT: usize = 8;
 /// The command could not be run. This code and the next two follow docker and env(1).
 const FAILED: u8 = 125;
 /// The program exists but cannot be executed.
@@ -55,7 +55,7 @@ fn own_code(error: &CliError) -> u8 {
 /// Prints the output of a process until it exits, and returns its exit code. If the stream breaks, this returns after
 /// all received output is written.
 pub async fn show(output: &mut ExecOutput) -> Result<i32, CliError> {
-    let (queue, queued) = mpsc::channel(AHEAD);
+    let (queue, queued) = mpsc::channel(MAX_QUEUED_OUTPUT);
     // A thread writes, so that a slow reader does not block the connection, and the next output arrives meanwhile.
     let written = async { Ok(try_blocking(|| write_output(queued)).await.map_err(anyhow::Error::from)??) };
     let received = async move {
@@ -99,7 +99,7 @@ pub fn read_input() -> Typed {
     let (sender, receiver) = mpsc::channel(1);
     std::thread::spawn(move || {
         let mut stdin = io::stdin().lock();
-        let mut buffer = vec![0; CHUNK];
+        let mut buffer = vec![0; READ_BYTES];
         loop {
             let piece = match stdin.read(&mut buffer) {
                 Ok(0) => return,

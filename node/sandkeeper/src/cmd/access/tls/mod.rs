@@ -31,7 +31,7 @@ pub async fn run(args: TlsArgs, globals: Globals) -> Result<(), CliError> {
         TlsCommand::Show { path } => show::run(&path, output),
         TlsCommand::Rotate { step: Step::All, dir, force } => {
             let updated = Box::pin(rotation::run(&dir, globals.with_context()?, force)).await?;
-            report(output, &dir, ("Updated", &updated), &rotation::next_steps(&dir))
+            report(output, &dir, "Updated", &updated, &rotation::next_steps(&dir))
         }
         TlsCommand::ConfirmSaved { dir } => {
             let saved_root = CaDirectory::open(&dir)?.root()?.info().fingerprint.clone();
@@ -72,7 +72,8 @@ fn init(args: &InitArgs, output: Output) -> Result<(), CliError> {
     let mut paths = HashSet::new();
     for (path, hosts) in nodes.chain([("admin/admin".to_owned(), Vec::new())]) {
         let identity = Identity::from_path(&args.cluster, &path).map_err(usage)?;
-        if !paths.insert(relative_dir(&identity).map_err(usage)?) {
+        let is_new = paths.insert(relative_dir(&identity).map_err(usage)?);
+        if !is_new {
             return Err(usage(format!("--node {} is given twice", identity.id)));
         }
         let profile = Profile::new(identity).with_hosts(hosts).with_lifetime(args.lifetime.ttl);
@@ -88,7 +89,7 @@ fn init(args: &InitArgs, output: Output) -> Result<(), CliError> {
         args.dir.display(),
         args.dir.join("admin/admin").join(CLIENT_ENV).display(),
     );
-    report(output, &args.dir, ("Created", &dirs), &next)
+    report(output, &args.dir, "Created", &dirs, &next)
 }
 
 fn issue(args: IssueArgs, output: Output) -> Result<(), CliError> {
@@ -106,13 +107,16 @@ fn issue(args: IssueArgs, output: Output) -> Result<(), CliError> {
         }
         _ => "Copy the directory to its machine, and pass it as --tls-dir.".to_owned(),
     };
-    report(output, &args.dir, ("Created", &[dir]), &next)
+    report(output, &args.dir, "Created", &[dir], &next)
 }
 
 /// `cluster` says where the nodes are. Without it, they are not checked.
 async fn rotate(step: Step, dir: &Path, cluster: Option<&Globals>, output: Output) -> Result<(), CliError> {
     let ca = CaDirectory::open(dir)?;
-    if let (Step::Retire, Some(cluster)) = (step, cluster) {
+    // Retiring locks out whoever depends on the old CA, so this check comes before the step.
+    if matches!(step, Step::Retire)
+        && let Some(cluster) = cluster
+    {
         ca.require_switched()?;
         if let Some(list) = not_ready(&ca, Needs::Certificate, cluster).await? {
             return Err(anyhow!(
@@ -139,8 +143,10 @@ async fn rotate(step: Step, dir: &Path, cluster: Option<&Globals>, output: Outpu
              Then save this directory again, and run `sandkeeper tls confirm-saved` with the saved copy.",
         ),
     };
-    report(output, dir, ("Updated", &updated), next)?;
-    if let (Step::Issue, Some(cluster)) = (step, cluster)
+    report(output, dir, "Updated", &updated, next)?;
+    // This check connects with a certificate of the new issuer, so it comes after the step.
+    if matches!(step, Step::Issue)
+        && let Some(cluster) = cluster
         && let Some(list) = not_ready(&CaDirectory::open(dir)?, Needs::Trust, cluster).await?
     {
         output::note(format!(
@@ -152,7 +158,7 @@ async fn rotate(step: Step, dir: &Path, cluster: Option<&Globals>, output: Outpu
 }
 
 /// Prints the TLS directories that a command wrote, and what to do next.
-fn report(output: Output, ca: &Path, (verb, dirs): (&str, &[PathBuf]), next: &str) -> Result<(), CliError> {
+fn report(output: Output, ca: &Path, verb: &str, dirs: &[PathBuf], next: &str) -> Result<(), CliError> {
     let dirs: Vec<_> = dirs.iter().map(|dir| dir.display().to_string()).collect();
     if !output.is_table() {
         return output

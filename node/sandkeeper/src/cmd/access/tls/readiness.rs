@@ -20,7 +20,7 @@ use crate::cmd::nodes::{Survey, reason};
 const IDENTITY: &str = "viewer/tls-rotate";
 const LIFETIME: Duration = Duration::from_hours(1);
 /// The most nodes and agents that a message names.
-const NAMED: usize = 20;
+const MAX_NAMED: usize = 20;
 const UNCHECKED: &str = "warning: the nodes and agents were not checked, because --servers is not set. Copying the \
     files locks out those that have not finished the previous step.";
 
@@ -75,15 +75,16 @@ pub(super) fn temporary_credentials(
 ) -> anyhow::Result<Credentials> {
     ca.issue(&Profile::new(ca.identity(identity)?).with_lifetime(LIFETIME), Some(dir))?;
     let mut credentials = Credentials::default();
-    [credentials.ca_file, credentials.cert_file, credentials.key_file] =
-        [files::CA, files::CERTIFICATE, files::KEY].map(|name| Some(dir.join(name)));
+    credentials.ca_file = Some(dir.join(files::CA));
+    credentials.cert_file = Some(dir.join(files::CERTIFICATE));
+    credentials.key_file = Some(dir.join(files::KEY));
     Ok(credentials)
 }
 
 async fn survey(context: &Context, needs: Needs, root: &str) -> Result<Vec<String>, CliError> {
     let mut problems = Vec::new();
     for node in Survey::take(context).await?.nodes {
-        problems.extend(node.result.err().map(|why| format!("node {}: {}", node.name, cause(&why))));
+        problems.extend(node.result.err().map(|why| format!("node {}: {}", node.name, cause(&why.0))));
     }
     // Agents get everything from the nodes.
     if !problems.is_empty() {
@@ -120,8 +121,8 @@ fn cause(error: &str) -> String {
 }
 
 pub(super) fn list(mut lines: Vec<String>) -> Option<String> {
-    if lines.len() > NAMED {
-        let more = lines.split_off(NAMED).len();
+    if lines.len() > MAX_NAMED {
+        let more = lines.split_off(MAX_NAMED).len();
         lines.push(format!("and {more} more"));
     }
     (!lines.is_empty()).then(|| format!("  {}", lines.join("\n  ")))

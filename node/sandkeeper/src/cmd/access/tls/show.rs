@@ -48,10 +48,11 @@ impl Certificate {
     }
 
     fn fields(&self) -> String {
-        let holder = if self.is_ca { ("CA", &self.subject) } else { ("Identity", &self.identity) };
+        let (holder_kind, holder) =
+            if self.is_ca { ("CA", &self.subject) } else { ("Identity", &self.identity) };
         output::fields([
             ("File", self.file.clone()),
-            (holder.0, human::or_none(holder.1)),
+            (holder_kind, human::or_none(holder)),
             ("Cluster", human::or_none(&self.cluster)),
             ("Hosts", human::or_none(&self.hosts.join(", "))),
             ("Issuer", self.issuer.clone()),

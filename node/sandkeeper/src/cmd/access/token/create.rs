@@ -67,12 +67,12 @@ enum Grant {
 /// Creates the token, and prints its secret.
 pub async fn run(args: CreateArgs, context: &Context) -> Result<(), CliError> {
     let as_e2b_key = args.e2b;
-    let mut answer = context.client.create_token(request(args, context.globals())?).await?;
+    let mut response = context.client.create_token(request(args, context.globals())?).await?;
     if as_e2b_key {
-        answer.token = text::to_e2b_key(&answer.token);
+        response.token = text::to_e2b_key(&response.token);
     }
-    context.output.response(&answer, |answer| answer.token.clone())?;
-    if let Some(token) = answer.info.as_ref().filter(|_| context.output.is_table()) {
+    context.output.response(&response, |response| response.token.clone())?;
+    if let Some(token) = response.info.as_ref().filter(|_| context.output.is_table()) {
         let scope = match token.namespace.as_str() {
             "" => String::new(),
             namespace => format!(" in namespace {namespace}"),

@@ -1,21 +1,19 @@
 //! Replaces a token file, so that a reader sees either the old secret or the new one. Every function blocks.
 
-use std::fs::{self, File};
-use std::io::Write as _;
+use std::fs;
 use std::os::unix::fs::{MetadataExt as _, fchown};
 use std::path::{self, Path, PathBuf};
 
 use anyhow::{Context as _, Result, ensure};
 use sandkeeper_cli_base::credentials::{is_token, read_token};
-use tempfile::NamedTempFile;
+use sandkeeper_system::Replacement;
 
 /// A token file and its replacement. Dropping it leaves the file unchanged.
 pub struct TokenFile {
     /// What the file holds now. Empty if it does not exist.
     pub secret: String,
     path: PathBuf,
-    directory: File,
-    replacement: NamedTempFile,
+    replacement: Replacement,
 }
 
 impl TokenFile {
@@ -37,23 +35,19 @@ impl TokenFile {
         }
         // A symbolic link stays, and its target is replaced.
         let path = fs::canonicalize(path).or_else(|_| path::absolute(path))?;
-        let parent = path.parent().context("it has no directory")?;
-        let directory = File::open(parent)?;
-        let replacement = NamedTempFile::new_in(parent)?;
+        let replacement = Replacement::begin(&path)?;
         if let Some(old) = old {
-            fchown(&replacement, Some(old.uid()), Some(old.gid())).context("cannot keep its owner")?;
-            replacement.as_file().set_permissions(old.permissions())?;
+            fchown(replacement.file(), Some(old.uid()), Some(old.gid())).context("cannot keep its owner")?;
+            replacement.file().set_permissions(old.permissions())?;
         }
-        Ok(Self { secret, path, directory, replacement })
+        Ok(Self { secret, path, replacement })
     }
 
     /// Stores the secret durably.
     pub fn replace(self, secret: &str) -> Result<()> {
-        let Self { path, directory, mut replacement, .. } = self;
-        writeln!(replacement, "{secret}")
-            .and_then(|()| replacement.as_file().sync_all())
-            .and_then(|()| Ok(replacement.persist(&path)?))
-            .and_then(|_| directory.sync_all())
+        let Self { path, replacement, .. } = self;
+        replacement
+            .commit(format!("{secret}\n").as_bytes())
             .with_context(|| format!("cannot write {}; the new secret is on standard output", path.display()))
     }
 }

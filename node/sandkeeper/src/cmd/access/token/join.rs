@@ -59,9 +59,9 @@ pub async fn run(args: JoinArgs, context: &Context) -> Result<(), CliError> {
     };
     // Read these first, so that a failure leaves no token behind.
     let members = context.client.list_members(v1::ReadOptions::default()).await?.members;
-    let answer = context.client.create_token(request).await?;
-    context.output.response(&answer, |answer| answer.token.clone())?;
-    if let Some(token) = answer.info.as_ref().filter(|_| context.output.is_table()) {
+    let response = context.client.create_token(request).await?;
+    context.output.response(&response, |response| response.token.clone())?;
+    if let Some(token) = response.info.as_ref().filter(|_| context.output.is_table()) {
         note(format!(
             "Created join token {}; uses: {}, expires: {}. On the new machine, save it in FILE and run:\n  {}\n\
              `sandkeeper setup` takes it too, with --join-token-file FILE.",

@@ -11,6 +11,7 @@ use sandkeeper_cli_base::credentials::is_token;
 use sandkeeper_cli_base::error::CliError;
 use sandkeeper_cli_base::{human, output, roles};
 use sandkeeper_client::v1;
+use sandkeeper_system::unix_time;
 
 use crate::cmd::target::RequestId;
 
@@ -56,8 +57,8 @@ pub async fn run(args: TokenArgs, context: &Context) -> Result<(), CliError> {
         TokenCommand::Create(args) => create::run(args, context).await,
         TokenCommand::Join(args) => join::run(args, context).await,
         TokenCommand::List => {
-            let answer = context.client.list_tokens(context.read()).await?;
-            context.output.response(&answer, |answer| rows(&answer.tokens, human::now_nanos()))
+            let response = context.client.list_tokens(context.read()).await?;
+            context.output.response(&response, |response| rows(&response.tokens, unix_time::now_nanos()))
         }
         TokenCommand::Revoke { name, .. } | TokenCommand::Rotate(rotate::RotateArgs { name, .. }) if is_token(&name) => Err(CliError::Usage(
             "expected a token's name, but got a secret; `sandkeeper whoami` with that token shows its name"
@@ -66,8 +67,8 @@ pub async fn run(args: TokenArgs, context: &Context) -> Result<(), CliError> {
         TokenCommand::Rotate(args) => rotate::run(args, context).await,
         TokenCommand::Revoke { name, request: RequestId { request_id } } => {
             let request = v1::RevokeTokenRequest { name: name.clone(), request_id };
-            let answer = context.client.revoke_token(request).await?;
-            context.output.response(&answer, |_| format!("revoked token {name}"))
+            let response = context.client.revoke_token(request).await?;
+            context.output.response(&response, |_| format!("revoked token {name}"))
         }
     }
 }
@@ -79,8 +80,8 @@ fn rows(tokens: &[v1::Token], now: i64) -> String {
     let row = |token: &v1::Token| {
         let uses = match (token.max_uses, token.join_id.as_str()) {
             (0, _) => human::NONE.to_owned(),
-            (most, "") => format!("{}/{most}", token.uses),
-            (most, id) => format!("{}/{most} by {id}", token.uses),
+            (max_uses, "") => format!("{}/{max_uses}", token.uses),
+            (max_uses, id) => format!("{}/{max_uses} by {id}", token.uses),
         };
         vec![
             token.name.clone(),

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::anyhow;
 use clap::Args;
-use sandkeeper_cli_base::blocking::blocking;
+use sandkeeper_cli_base::blocking::blocking_or_fail;
 use sandkeeper_cli_base::context::Context;
 use sandkeeper_cli_base::durations::proto_duration;
 use sandkeeper_cli_base::error::CliError;
@@ -52,7 +52,8 @@ pub async fn run(args: RotateArgs, context: &Context) -> Result<(), CliError> {
         ..Default::default()
     };
     let path = args.write.clone();
-    let file = blocking(move || path.as_deref().map(TokenFile::prepare).transpose()).await?;
+    let file = blocking_or_fail(move || path.as_deref().map(TokenFile::prepare).transpose()).await?;
+    // Overwriting the file of another token would lose that secret.
     if let Some(holder) = file.as_ref().and_then(|file| context.client.with_token(file.secret.trim()).ok())
         && let Ok(v1::WhoAmIResponse { name, .. }) = holder.who_am_i().await
         && name != request.name
@@ -68,7 +69,7 @@ pub async fn run(args: RotateArgs, context: &Context) -> Result<(), CliError> {
         rotated.token = text::to_e2b_key(&rotated.token);
     }
     let secret = rotated.token.clone();
-    let written = blocking(move || file.map_or(Ok(()), |file| file.replace(&secret))).await;
+    let written = blocking_or_fail(move || file.map_or(Ok(()), |file| file.replace(&secret))).await;
     // If the write has failed, the only copy of the secret must not be lost.
     let stored_in = args.write.filter(|_| written.is_ok());
     if stored_in.is_some() {

@@ -6,7 +6,7 @@ pub mod stored;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Error, anyhow};
-use sandkeeper_cli_base::blocking::blocking;
+use sandkeeper_cli_base::blocking::blocking_or_fail;
 use sandkeeper_cli_base::error::CliError;
 use sandkeeper_cli_base::human;
 use sandkeeper_cli_base::interrupt::Interrupt;
@@ -16,6 +16,8 @@ use sandkeeper_control::backup::{self, BackupInfo, RestoredInfo};
 use sandkeeper_control::internal::backup_contents::examine_restored;
 use sandkeeper_daemons::node_name::new_node_name;
 use sandkeeper_setup::ca_directory::CaDirectory;
+use sandkeeper_system::unix_time;
+use sandkeeper_vocabulary::nanos;
 use serde::Serialize;
 use tokio::io::AsyncWriteExt as _;
 
@@ -44,7 +46,7 @@ struct ShownBackup {
 }
 
 impl ShownBackup {
-    fn of(file: &Path, info: &BackupInfo) -> Self {
+    fn new(file: &Path, info: &BackupInfo) -> Self {
         Self {
             file: file.to_owned(),
             bytes: info.bytes,
@@ -98,24 +100,25 @@ impl ShownBackup {
 
 /// Downloads a backup, verifies it by reading it back from disk, and delivers it to `file`.
 pub async fn back_up(file: PathBuf, client: Client, output: Output) -> Result<(), CliError> {
-    let destination = Destination::of(&file, "the backup")?;
+    let destination = Destination::new(&file, "the backup")?;
     let is_stream = destination.is_stream();
-    let started = human::now_nanos();
+    let started = unix_time::now_nanos();
     let stream = with_progress("waiting for a control node to take a snapshot", client.backup()).await?;
     let what = format!("downloading {} from {}", human::bytes(stream.header().bytes), stream.server());
     let retention = i64::try_from(stream.header().volume_retention_seconds).unwrap_or(i64::MAX);
-    let usable_until = human::moment(started.saturating_add(retention.saturating_mul(1_000_000_000)));
+    let usable_until = human::moment(started.saturating_add(retention.saturating_mul(nanos::SECOND)));
     let part = destination.temporary_file()?;
     // Handle signals, so that an interrupted download removes its partial file.
     let mut interrupt = Interrupt::listen()?;
     interrupt.unless(with_progress(&what, download(stream, &client, part.path()))).await?;
     let downloaded = part.path().to_owned();
-    let verified = with_progress("verifying the backup", blocking(move || Ok(backup::verify(&downloaded)?)));
-    let mut shown = ShownBackup::of(&file, &interrupt.unless(verified).await?);
+    let verified =
+        with_progress("verifying the backup", blocking_or_fail(move || Ok(backup::verify(&downloaded)?)));
+    let mut shown = ShownBackup::new(&file, &interrupt.unless(verified).await?);
     interrupt
         .unless(with_progress(
             "writing the backup",
-            blocking(move || destination.deliver(part, "the backup")),
+            blocking_or_fail(move || destination.deliver(part, "the backup")),
         ))
         .await?;
     shown.volumes_usable_until = shown.volume_store.is_some().then_some(usable_until);
@@ -184,13 +187,13 @@ pub async fn restore(
     let downloaded = stored::download(&file).await?;
     let from = downloaded.as_ref().map_or_else(|| file.clone(), |copy| copy.path().to_owned());
     let to = data_dir.clone();
-    let called = name.clone();
-    let now = human::now_nanos();
-    let restored = blocking(move || backup::restore(&from, &to, &called, now).map_err(Error::new));
+    let node_name = name.clone();
+    let now = unix_time::now_nanos();
+    let restored = blocking_or_fail(move || backup::restore(&from, &to, &node_name, now).map_err(Error::new));
     let RestoredInfo { backup, cluster_id, node_id } = with_progress("restoring", restored).await?;
     let restored_dir = data_dir.clone();
-    blocking(move || ca.map_or(Ok(()), |ca| recover_keys(&ca, &restored_dir))).await?;
-    let backup = ShownBackup::of(&file, &backup);
+    blocking_or_fail(move || ca.map_or(Ok(()), |ca| recover_keys(&ca, &restored_dir))).await?;
+    let backup = ShownBackup::new(&file, &backup);
     let shown = ShownRestore { backup, data_dir, name, cluster_id, node_id: node_id.to_string() };
     if output.is_table() { output::text(&restored_text(&shown)) } else { output.value(&shown) }
 }

@@ -9,6 +9,7 @@ use sandkeeper_cli_base::durations::proto_duration;
 use sandkeeper_cli_base::error::CliError;
 use sandkeeper_cli_base::{human, output, parse};
 use sandkeeper_client::{v1, versions};
+use sandkeeper_system::unix_time;
 
 use crate::cmd::cluster::health::Status;
 use crate::cmd::nodes::problem::{Kind, Problem};
@@ -73,7 +74,7 @@ pub async fn run(args: ScheduleArgs, context: &Context) -> Result<(), CliError> 
             vec![("schedule", status.schedule.as_ref().map_or_else(|| "off".to_owned(), describe))];
         rows.extend(status.node_schedule.as_ref().map(|own| ("this node's own", describe(own))));
         let last =
-            (status.last_time != 0).then(|| human::moment_and_age(status.last_time, human::now_nanos()));
+            (status.last_time != 0).then(|| human::moment_and_age(status.last_time, unix_time::now_nanos()));
         rows.push(("last backup", last.unwrap_or_else(|| "none".to_owned())));
         output::fields(rows)
     })
@@ -118,5 +119,5 @@ pub fn warnings(nodes: &[Status]) -> Vec<Problem> {
             without.join(" or ")
         ));
     }
-    messages.into_iter().map(|message| Problem::of_cluster(Kind::Backups, message)).collect()
+    messages.into_iter().map(|message| Problem::for_cluster(Kind::Backups, message)).collect()
 }

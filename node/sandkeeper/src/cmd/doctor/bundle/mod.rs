@@ -25,11 +25,11 @@ use tempfile::NamedTempFile;
 
 use super::cluster::Facts;
 use super::finding::Report;
-use super::probe::{Probed, Prober};
+use super::probe::{ProbeError, Probed, Prober};
 use super::services::Installation;
 
 /// The archive's top directory.
-const TOP: &str = "sandkeeper-bundle";
+const TOP_DIR: &str = "sandkeeper-bundle";
 /// The latest lines of each service's journal.
 const LOG_LINES: &str = "--lines=20000";
 const UNIT_PROPERTIES: &str = "--property=ActiveState,SubState,UnitFileState,Result,NRestarts,ExecMainStatus,ActiveEnterTimestamp,MemoryCurrent,TasksCurrent";
@@ -108,7 +108,7 @@ impl Bundle {
             header.set_size(text.len() as u64);
             header.set_mode(0o600);
             header.set_mtime(timestamp(Some(SystemTime::now())).unsigned_abs());
-            archive.append_data(&mut header, format!("{TOP}/{name}"), text.as_bytes())?;
+            archive.append_data(&mut header, format!("{TOP_DIR}/{name}"), text.as_bytes())?;
         }
         archive.into_inner()?.finish()?.flush()?;
         self.file.persist_noclobber(&self.path)?;
@@ -124,7 +124,7 @@ fn without_users_names(mut agent: v1::Agent) -> v1::Agent {
 }
 
 async fn read(path: PathBuf, prober: Prober) -> Probed<String> {
-    prober.run(move || fs::read_to_string(path).map_err(|error| error.to_string())).await
+    prober.run(move || fs::read_to_string(path)).await
 }
 
 async fn service(role: &str, file: &Path, prober: Prober) -> Vec<Entry> {
@@ -153,5 +153,5 @@ async fn metrics(address: SocketAddr, prober: Prober) -> Probed<String> {
     // Plain HTTP must work on a machine without CA certificates.
     let client = reqwest::Client::builder().no_proxy().tls_certs_only([]).timeout(prober.0).build();
     let fetch = async { client?.get(format!("http://{address}/metrics")).send().await?.text().await };
-    fetch.await.map_err(|error| error.to_string())
+    fetch.await.map_err(ProbeError::new)
 }

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 
 use toml::{Table, Value};
 
-use super::super::probe::Probed;
+use super::super::probe::{ProbeError, Probed};
 
 const REDACTED: &str = "<redacted>";
 /// A setting with one of these words in its name holds a secret, unless it names a file.
@@ -15,7 +15,7 @@ const USERS_SETTINGS: [&str; 2] = ["host_dir", "host_dirs"];
 /// Parsing drops the comments, in which an operator may have kept anything.
 pub fn parse(text: &str) -> Probed<Table> {
     // The error's own text would quote the line.
-    text.parse().map_err(|_| "the file is not valid TOML".to_owned())
+    text.parse().map_err(|_| ProbeError::new("the file is not valid TOML"))
 }
 
 pub fn metrics_address(settings: &Table) -> Option<SocketAddr> {
@@ -65,6 +65,6 @@ mod tests {
         for part in ["slots = 4", "a.token", "proxy:3128", "collector"] {
             assert!(kept.contains(part), "{part}: {kept}");
         }
-        assert!(!parse("password = MARK").unwrap_err().contains("MARK"));
+        assert!(!parse("password = MARK").unwrap_err().to_string().contains("MARK"));
     }
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use clap::Args;
 use sandkeeper_cli_base::durations::proto_duration;
 use sandkeeper_cli_base::error::CliError;
-use sandkeeper_cli_base::parse;
+use sandkeeper_cli_base::parse::{self, ParseError};
 use sandkeeper_client::{Client, v1};
 use uuid::Uuid;
 
@@ -42,7 +42,7 @@ pub fn without_prefix(arg: clap::Arg) -> clap::Arg {
 }
 
 /// Docker calls the bridge network `default`.
-fn network(text: &str) -> Result<Network, String> {
+fn network(text: &str) -> Result<Network, ParseError> {
     if text == "default" { Ok(Network::Bridge) } else { parse::choice(text) }
 }
 
@@ -119,6 +119,7 @@ impl BuildFlags {
         });
         self.egress.fill(sandbox);
         let recipe = request.recipe.get_or_insert_default();
+        // From line 1 on, no step comes from the cache. 0 leaves the cache on.
         recipe.no_cache_from_line = (self.no_cache == Some(true)).into();
         if self.pull == Some(true) {
             recipe.options.get_or_insert_default().pull = true;

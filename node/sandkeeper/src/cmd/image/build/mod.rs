@@ -15,7 +15,7 @@ use std::path::PathBuf;
 
 use anyhow::Context as _;
 use clap::Args;
-use sandkeeper_cli_base::blocking::blocking;
+use sandkeeper_cli_base::blocking::blocking_or_fail;
 use sandkeeper_cli_base::context::Context;
 use sandkeeper_cli_base::error::CliError;
 use sandkeeper_cli_base::output;
@@ -99,7 +99,7 @@ pub async fn run(args: BuildArgs, context: &Context) -> Result<(), CliError> {
 
 /// Writes each text to its file, if that was asked for.
 async fn write(files: [Option<PathBuf>; 2], texts: [String; 2]) -> Result<(), CliError> {
-    blocking(move || {
+    blocking_or_fail(move || {
         files.into_iter().zip(texts).try_for_each(|(path, text)| {
             let Some(path) = path else { return Ok(()) };
             std::fs::write(&path, text).with_context(|| format!("cannot write {}", path.display()))

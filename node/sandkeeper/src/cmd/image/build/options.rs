@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 
 use clap::{Args, ValueEnum};
-use sandkeeper_cli_base::parse;
+use sandkeeper_cli_base::parse::{self, ParseError};
 use sandkeeper_client::v1;
 
 #[derive(Args, Debug, Default, PartialEq)]
@@ -66,7 +66,7 @@ fn architecture(text: &str) -> Result<String, String> {
 }
 
 /// A size, also with Docker's units as in `512m`.
-pub fn size(text: &str) -> Result<u64, String> {
+pub fn size(text: &str) -> Result<u64, ParseError> {
     parse::size(text).or_else(|why| {
         parse::size(&format!("{}iB", text.to_uppercase().trim_end_matches('B'))).map_err(|_| why)
     })
@@ -78,7 +78,7 @@ fn host(text: &str) -> Result<String, String> {
     parsed.map(|address| format!("{name}={address}")).map_err(|_| format!("`{address}` is not an IP address"))
 }
 
-fn ulimit(text: &str) -> Result<(String, v1::Ulimit), String> {
+fn ulimit(text: &str) -> Result<(String, v1::Ulimit), ParseError> {
     let (name, values) = parse::pair(text)?;
     let (soft, hard) = values.split_once(':').unwrap_or((&values, &values));
     let value = |text: &str| if text == "-1" { Ok(u64::MAX) } else { parse::number(text) };
@@ -86,14 +86,14 @@ fn ulimit(text: &str) -> Result<(String, v1::Ulimit), String> {
 }
 
 /// `KEY=VALUE`, or `KEY` for an empty value.
-pub fn label(text: &str) -> Result<(String, String), String> {
+pub fn label(text: &str) -> Result<(String, String), ParseError> {
     if text.contains('=') { parse::pair(text) } else { parse::pair(&format!("{text}=")) }
 }
 
 /// `[manifest:]KEY=VALUE`.
-pub fn annotation(text: &str) -> Result<(String, String), String> {
+pub fn annotation(text: &str) -> Result<(String, String), ParseError> {
     match parse::pair(text.strip_prefix("manifest:").unwrap_or(text))? {
-        (key, _) if key.contains(':') => Err("only the manifest can have annotations".to_owned()),
+        (key, _) if key.contains(':') => Err("only the manifest can have annotations".into()),
         pair => Ok(pair),
     }
 }

@@ -7,16 +7,16 @@ use std::sync::Arc;
 use anyhow::{Context as _, ensure};
 use clap::Args;
 use sandkeeper_agent::images::SavedBlob;
-use sandkeeper_cli_base::blocking::blocking;
+use sandkeeper_cli_base::blocking::blocking_or_fail;
 use sandkeeper_cli_base::context::Context;
 use sandkeeper_cli_base::error::CliError;
-use sandkeeper_cli_base::output::with_bar;
+use sandkeeper_cli_base::output::{ByteCount, with_bar};
 use sandkeeper_cli_base::{parse, text_file};
 use sandkeeper_client::{v1, versions};
 
 use super::flags::BuildFlags;
 use super::options::OptionFlags;
-use super::source::{NO_TEMPORARY, Source};
+use super::source::{Dockerfile, NO_TEMPORARY, Packed, Source};
 use super::{packed, secrets};
 use crate::cmd::image::upload::upload;
 
@@ -57,7 +57,7 @@ impl RecipeArgs {
         let client = &context.client;
         let namespace = context.namespace();
         let args = flags.args()?;
-        let (contexts, mut request) = blocking(move || self.read(&dir, args)).await?;
+        let (contexts, mut request) = blocking_or_fail(move || self.read(&dir, args)).await?;
         client.require_version(versions::IMAGES, "building an image").await?;
         Box::pin(flags.fill(&mut request, client, &namespace)).await?;
         let recipe = request.recipe.get_or_insert_default();
@@ -86,7 +86,7 @@ impl RecipeArgs {
         let keeps_git =
             args.get("BUILDKIT_CONTEXT_KEEP_GIT_DIR").is_some_and(|value| parse::boolean(value) == Ok(true));
         let main = Source::open(dir, keeps_git)?;
-        let (path, dockerfile) = main.dockerfile(self.file.as_deref())?;
+        let Dockerfile { path, text: dockerfile } = main.dockerfile(self.file.as_deref())?;
         let mut options = self.options.into_options();
         let mut named = Vec::new();
         for (name, value) in BTreeMap::from_iter(self.build_context) {
@@ -128,12 +128,14 @@ async fn pack(
     cache: Option<&Context>,
     blobs: &mut BTreeMap<String, SavedBlob>,
 ) -> Result<String, CliError> {
-    let (known, fingerprint, source, dockerfile) = blocking(move || {
+    let (known, fingerprint, source, dockerfile) = blocking_or_fail(move || {
         let fingerprint = source.fingerprint(dockerfile.as_deref());
         anyhow::Ok((fingerprint.as_deref().and_then(packed::recall), fingerprint, source, dockerfile))
     })
     .await?;
-    if let Some((context, digest)) = cache.zip(known) {
+    if let Some(context) = cache
+        && let Some(digest) = known
+    {
         let request = v1::KeepBlobsRequest { namespace: context.namespace(), names: vec![digest.clone()] };
         if Box::pin(context.client.keep_blobs(request))
             .await
@@ -144,19 +146,24 @@ async fn pack(
     }
     let file = Arc::new(tempfile::tempfile().context(NO_TEMPORARY)?);
     let out = Arc::clone(&file);
-    let packing = blocking(move || {
+    let packing = blocking_or_fail(move || {
         let archive = source.pack(dockerfile.as_deref(), out)?;
-        if let Some((fingerprint, (digest, _))) = fingerprint.zip(archive.as_ref())
+        // If a file has changed meanwhile, the archive does not match the fingerprint.
+        if let Some(fingerprint) = fingerprint
+            && let Some(Packed { digest, .. }) = &archive
             && source.fingerprint(dockerfile.as_deref()).is_some_and(|after| after == fingerprint)
         {
             packed::remember(&fingerprint, digest);
         }
         anyhow::Ok(archive)
     });
-    let packed =
-        with_bar("packing the build context", || (file.metadata().map_or(0, |file| file.len()), 0), packing)
-            .await?;
-    let Some((digest, file)) = packed else { return Ok(String::new()) };
+    let packed = with_bar(
+        "packing the build context",
+        || ByteCount { done: file.metadata().map_or(0, |file| file.len()), total: 0 },
+        packing,
+    )
+    .await?;
+    let Some(Packed { digest, file }) = packed else { return Ok(String::new()) };
     blobs.insert(digest.clone(), SavedBlob { size: file.metadata()?.len(), file, offset: 0 });
     Ok(digest)
 }

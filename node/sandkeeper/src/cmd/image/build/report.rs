@@ -86,7 +86,8 @@ impl Report {
         let mut status = self.status.lock();
         if let Some((_, title)) = title {
             status.update(entry.kind(), &line);
-            if status.name(title) && is_shown {
+            let is_new_title = status.set_title(title);
+            if is_new_title && is_shown {
                 self.note(&status.line());
             }
         } else if is_shown {
@@ -108,7 +109,10 @@ impl Report {
             if !self.bar.is_hidden() {
                 self.bar.set_message(status.line());
                 self.bar.tick();
-            } else if status.take_due() {
+                continue;
+            }
+            let is_due = status.take_due();
+            if is_due {
                 note(status.line());
             }
         }
@@ -159,15 +163,18 @@ impl Status {
     }
 
     /// Names the step that has just begun, and returns whether the one before had another name.
-    fn name(&mut self, title: &str) -> bool {
+    fn set_title(&mut self, title: &str) -> bool {
         if self.activity == STORING {
             self.title = String::new();
             return true;
         }
         self.activity.clear();
-        std::mem::replace(&mut self.title, title.to_owned()) != title
+        let is_new = self.title != title;
+        title.clone_into(&mut self.title);
+        is_new
     }
 
+    /// Whether a line is due. If so, this schedules the next one.
     fn take_due(&mut self) -> bool {
         let is_due = Instant::now() >= self.due;
         if is_due {

@@ -82,6 +82,7 @@ pub async fn logins(
             .get_image(v1::ImageRef { namespace: namespace.to_owned(), name }, v1::ReadOptions::default())
             .await
         {
+            // A cluster image needs no login.
             Ok(_) => {}
             Err(error) if error.refusal().is_some() => {
                 hosts.entry(parsed.registry().to_owned()).or_default().push(parsed)

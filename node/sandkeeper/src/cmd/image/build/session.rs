@@ -8,6 +8,7 @@ use sandkeeper_cli_base::interrupt::Interrupt;
 use sandkeeper_cli_base::output::note;
 use sandkeeper_client::v1::{self, BuildStatus};
 use sandkeeper_client::{Client, ClientError, Reason};
+use sandkeeper_vocabulary::capabilities;
 
 use super::report::{Detail, Report};
 use crate::cmd::image::view;
@@ -30,29 +31,38 @@ pub async fn start(
     mut request: Box<v1::StartBuildRequest>,
 ) -> Result<v1::StartBuildResponse, CliError> {
     loop {
-        let started = Box::pin(client.start_build((*request).clone())).await;
-        let lacks_agent = started.as_ref().is_err_and(|error| {
-            error.refusal().is_some_and(|refusal| refusal.missing_capability() == Some("build-options"))
-        });
-        if let Some(secrets) = request.secrets.as_mut().filter(|_| lacks_agent)
-            && secrets.registries.extract_if(.., |key, login| !login.is_basic(key)).count() > 0
-        {
+        let error = match Box::pin(client.start_build((*request).clone())).await {
+            Ok(started) => return Ok(started),
+            Err(error) => error,
+        };
+        // Each retry has fewer secrets than the attempt before it, so the loop ends.
+        let Some(secrets) = &mut request.secrets else { return Err(explain_start(error)) };
+        let agents_are_old = error
+            .refusal()
+            .is_some_and(|refusal| refusal.missing_capability() == Some(capabilities::BUILD_OPTIONS));
+        if agents_are_old && secrets.registries.iter().any(|(key, login)| !login.is_basic(key)) {
+            secrets.registries.retain(|key, login| login.is_basic(key));
             note("warning: building without the logins that the agents are too old to use");
-            continue;
+        } else if error.is(Reason::NoSecretsKey) && secrets.files.is_empty() {
+            request.secrets = None;
+            note(
+                "warning: building without your Docker logins, because the control nodes have no secrets key",
+            );
+        } else {
+            return Err(explain_start(error));
         }
-        let lacks_key = started.as_ref().is_err_and(|error| error.is(Reason::NoSecretsKey));
-        if request.secrets.take_if(|secrets| lacks_key && secrets.files.is_empty()).is_none() {
-            return started.map_err(|error| match error.known_reason() {
-                // The usual advice is to wait for capacity, which a build does if any agent could run it.
-                Reason::NoCapacity => anyhow!(
-                    "cannot start the build: {error}\nA build needs an agent with the runtime oci that matches its pool, \
-                     labels, platform and limits. See `sandkeeper agents list`."
-                )
-                .into(),
-                _ => error.into(),
-            });
-        }
-        note("warning: building without your Docker logins, because the control nodes have no secrets key");
+    }
+}
+
+/// Replaces the usual advice to wait for capacity, because a build waits by itself if any agent could run it.
+fn explain_start(error: ClientError) -> CliError {
+    match error.known_reason() {
+        Reason::NoCapacity => anyhow!(
+            "cannot start the build: {error}\nA build needs an agent with the runtime oci that matches its pool, \
+             labels, platform and limits. See `sandkeeper agents list`."
+        )
+        .into(),
+        _ => error.into(),
     }
 }
 

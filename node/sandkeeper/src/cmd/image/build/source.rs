@@ -16,7 +16,7 @@ use super::git::Repository;
 
 /// The cluster's limit for a Dockerfile.
 const MAX_DOCKERFILE_BYTES: u64 = 512 * 1024;
-/// The same for a context.
+/// The cluster's limit for a build context.
 const MAX_CONTEXT_BYTES: u64 = 64 << 30;
 const USUAL_NAMES: [&str; 2] = ["Dockerfile", "Containerfile"];
 pub const NO_TEMPORARY: &str = "cannot write a temporary file; TMPDIR sets the directory";
@@ -37,6 +37,18 @@ pub enum Source {
     Dockerfile(NamedTempFile),
 }
 
+pub struct Dockerfile {
+    /// `-` for standard input. In an archive or a repository, it is relative to the context.
+    pub path: PathBuf,
+    pub text: String,
+}
+
+/// A context as a tar archive.
+pub struct Packed {
+    pub digest: String,
+    pub file: Arc<File>,
+}
+
 impl Source {
     /// `keeps_git`: a repository's `.git` is part of the context.
     pub fn open(path: &Path, keeps_git: bool) -> Result<Self> {
@@ -44,7 +56,7 @@ impl Source {
         if path.is_dir() {
             Ok(Self::Directory(path.to_owned()))
         } else if text == "-" {
-            Self::of_stdin()
+            Self::from_stdin()
         } else if let Some(repository) = Repository::parse(&text) {
             ensure!(
                 !(keeps_git && repository.has_credentials()),
@@ -65,7 +77,7 @@ impl Source {
         }
     }
 
-    fn of_stdin() -> Result<Self> {
+    fn from_stdin() -> Result<Self> {
         ensure!(
             !io::stdin().is_terminal(),
             "standard input is a terminal; pipe a Dockerfile or an archive into it"
@@ -79,8 +91,8 @@ impl Source {
         })
     }
 
-    /// Returns the path and text of the Dockerfile. `named` is the value of `--file`.
-    pub fn dockerfile(&self, named: Option<&Path>) -> Result<(PathBuf, String)> {
+    /// Finds and reads the Dockerfile. `named` is the value of `--file`.
+    pub fn dockerfile(&self, named: Option<&Path>) -> Result<Dockerfile> {
         let read = |path: &Path| text_file::read(path, MAX_DOCKERFILE_BYTES);
         let names = named.map_or_else(|| USUAL_NAMES.map(PathBuf::from).to_vec(), |name| vec![name.into()]);
         for name in &names {
@@ -113,7 +125,7 @@ impl Source {
                 }
                 _ => (name.clone(), read(name)?),
             };
-            return Ok((path, text));
+            return Ok(Dockerfile { path, text });
         }
         let place =
             if let Self::Directory(dir) = self { dir.as_path() } else { Path::new("the build context") };
@@ -127,11 +139,13 @@ impl Source {
         context_fingerprint(dir, dockerfile.filter(|path| !text_file::is_stream(path))).ok()?
     }
 
-    /// Returns the digest of the archive, and its file: `out`, unless it has one already. `None`: there are no files.
-    pub fn pack(&self, dockerfile: Option<&Path>, out: Arc<File>) -> Result<Option<(String, Arc<File>)>> {
+    /// Writes an archive to `out`, unless the source is one already. `None`: there are no files.
+    pub fn pack(&self, dockerfile: Option<&Path>, out: Arc<File>) -> Result<Option<Packed>> {
         let packed = match self {
             Self::Dockerfile(_) => return Ok(None),
-            Self::Archive { file, digest } => return Ok(Some((digest.clone(), Arc::new(file.reopen()?)))),
+            Self::Archive { file, digest } => {
+                return Ok(Some(Packed { digest: digest.clone(), file: Arc::new(file.reopen()?) }));
+            }
             Self::Checkout { dir, keeps_git, .. } => {
                 pack_context_except(dir, if *keeps_git { "" } else { "**/.git" }, &*out)
                     .context("cannot pack the repository")?
@@ -141,7 +155,7 @@ impl Source {
                     .with_context(|| format!("cannot pack the build context {}", dir.display()))?
             }
         };
-        Ok(Some((packed.digest, out)))
+        Ok(Some(Packed { digest: packed.digest, file: out }))
     }
 }
 

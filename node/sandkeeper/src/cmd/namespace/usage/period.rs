@@ -3,15 +3,17 @@
 use jiff::civil::DateTime;
 use jiff::tz::Offset;
 use jiff::{SignedDuration, Timestamp};
+use sandkeeper_cli_base::parse::ParseError;
 use sandkeeper_client::v1;
 
 /// A month, a date, a time or a duration before now. Without an offset, it is in UTC.
-pub fn time(text: &str) -> Result<Timestamp, String> {
+pub fn time(text: &str) -> Result<Timestamp, ParseError> {
     time_at(text.trim(), Timestamp::now()).ok_or_else(|| {
         format!(
             "`{text}` is not a time; use a month (2030-01), a date (2030-01-15), an RFC 3339 time \
              (2030-01-15T08:00:00Z) or a duration before now (7d)"
         )
+        .into()
     })
 }
 

@@ -38,7 +38,7 @@ pub async fn run(FilesArgs { command, user }: FilesArgs, context: &Context) -> R
         })
     };
     let client = &context.client;
-    let patient = || context.client_with_deadline(TREE_DEADLINE);
+    let tree_client = || context.client_with_deadline(TREE_DEADLINE);
     match command {
         FilesCommand::Read { target, offset, length } => {
             let request = v1::ReadFileRequest { file: file(target), offset: offset.unwrap_or(0), length };
@@ -84,14 +84,16 @@ pub async fn run(FilesArgs { command, user }: FilesArgs, context: &Context) -> R
                 to.path = Path::new(&to.path).join(name).to_string_lossy().into_owned();
             }
             let request = v1::MoveFileRequest { file: file(source), destination: to.path, parents };
-            print_unless_table(context, &patient().move_file(request).await?)
+            print_unless_table(context, &tree_client().move_file(request).await?)
         }
         FilesCommand::Remove { target, recursive, force } => {
-            let response =
-                match patient().remove_file(v1::RemoveFileRequest { file: file(target), recursive }).await {
-                    Err(error) if force && is_missing(&error) => v1::RemoveFileResponse {},
-                    other => other?,
-                };
+            let response = match tree_client()
+                .remove_file(v1::RemoveFileRequest { file: file(target), recursive })
+                .await
+            {
+                Err(error) if force && is_missing(&error) => v1::RemoveFileResponse {},
+                other => other?,
+            };
             print_unless_table(context, &response)
         }
         FilesCommand::Mkdir { target, mode, parents } => {

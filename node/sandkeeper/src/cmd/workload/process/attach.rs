@@ -22,9 +22,10 @@ use crate::terminal::{self, TerminalMode};
 
 /// How long a broken stream is resumed without progress. An agent takes seconds to restart.
 const RESUME_FOR: Duration = Duration::from_secs(30);
-const PAUSE: Duration = Duration::from_millis(250);
+/// The pause before each attempt to attach again.
+const RESUME_PAUSE: Duration = Duration::from_millis(250);
 /// A stream that lasts this long counts as progress, even without output.
-const STABLE: Duration = Duration::from_secs(5);
+const STABLE_AFTER: Duration = Duration::from_secs(5);
 
 /// Stream the output of a detached process and exit with its exit code
 ///
@@ -87,8 +88,8 @@ pub async fn run(args: &AttachArgs, context: &Context) -> Result<i32, CliError> 
     let task =
         v1::AttachTask { process: Some(args.selected.process()), offset: (!args.no_replay).then_some(0) };
     let sandbox = args.selected.sandbox(context).await?;
-    let streams = context.client.attach_process(sandbox.clone(), task).await?.split();
-    let process = streams.1.process().cloned().unwrap_or_default();
+    let (input, output) = context.client.attach_process(sandbox.clone(), task).await?.split();
+    let process = output.process().cloned().unwrap_or_default();
     if args.interactive && !process.stdin {
         let name = &args.selected.process;
         return Err(anyhow!(
@@ -112,7 +113,7 @@ pub async fn run(args: &AttachArgs, context: &Context) -> Result<i32, CliError> 
         keys: is_interactive.then(|| args.detach_keys.clone()),
     };
     let end = tokio::select! {
-        end = session.follow(streams) => end?,
+        end = session.follow(input, output) => end?,
         number = interrupt.received() => End::Detached(128 + i32::from(number)),
     };
     drop(raw);
@@ -126,8 +127,8 @@ pub async fn run(args: &AttachArgs, context: &Context) -> Result<i32, CliError> 
 }
 
 impl Session<'_> {
-    async fn follow(mut self, (mut input, mut output): (ExecInput, ExecOutput)) -> Result<End, CliError> {
-        let mut give_up = Instant::now() + RESUME_FOR;
+    async fn follow(mut self, mut input: ExecInput, mut output: ExecOutput) -> Result<End, CliError> {
+        let mut give_up_at = Instant::now() + RESUME_FOR;
         loop {
             let began = Instant::now();
             let offset = output.offset();
@@ -142,10 +143,10 @@ impl Session<'_> {
                 )
                 .into());
             }
-            if output.offset() > offset || began.elapsed() > STABLE {
-                give_up = Instant::now() + RESUME_FOR;
+            if output.offset() > offset || began.elapsed() > STABLE_AFTER {
+                give_up_at = Instant::now() + RESUME_FOR;
             }
-            (input, output) = self.resume(output.offset(), error, give_up).await?;
+            (input, output) = self.resume(output.offset(), error, give_up_at).await?;
         }
     }
 
@@ -167,8 +168,8 @@ impl Session<'_> {
             let bytes = piece.map_err(|error| anyhow!("cannot read standard input: {error}"))?;
             let (bytes, detaches) = match &mut self.keys {
                 Some(keys) => {
-                    let (forward, detaches) = keys.filter(&bytes);
-                    (forward.into(), detaches)
+                    let filtered = keys.filter(&bytes);
+                    (filtered.forward.into(), filtered.detaches)
                 }
                 None => (bytes, false),
             };
@@ -192,14 +193,14 @@ impl Session<'_> {
         &self,
         offset: u64,
         mut error: ClientError,
-        give_up: Instant,
+        give_up_at: Instant,
     ) -> Result<(ExecInput, ExecOutput), CliError> {
         let process = Some(v1::ProcessRef { process: Some(Process::ProcessId(self.process.process_id)) });
         let task = v1::AttachTask { process, offset: Some(offset) };
         let client = self.context.default_client();
-        while is_transient(&error) && Instant::now() < give_up {
+        while is_transient(&error) && Instant::now() < give_up_at {
             tracing::debug!(%error, "the stream broke, attaching again");
-            sleep(PAUSE).await;
+            sleep(RESUME_PAUSE).await;
             match client.attach_process(self.sandbox.clone(), task.clone()).await {
                 Ok(attached) => {
                     let (input, output) = attached.split();

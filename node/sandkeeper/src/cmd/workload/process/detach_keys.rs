@@ -2,6 +2,8 @@
 
 use std::str::FromStr;
 
+use sandkeeper_cli_base::parse::ParseError;
+
 /// Finds the sequence in what the user types.
 #[derive(Clone, Debug)]
 pub struct DetachKeys {
@@ -13,9 +15,9 @@ pub struct DetachKeys {
 
 /// Reads keys as Docker does: `ctrl-p,ctrl-q`.
 impl FromStr for DetachKeys {
-    type Err = String;
+    type Err = ParseError;
 
-    fn from_str(text: &str) -> Result<Self, String> {
+    fn from_str(text: &str) -> Result<Self, ParseError> {
         let key = |key: &str| match (key.as_bytes(), key.to_ascii_uppercase().as_bytes()) {
             (&[plain], _) => Ok(plain),
             (_, &[b'C', b'T', b'R', b'L', b'-', letter @ b'@'..=b'_']) => Ok(letter - b'@'),
@@ -25,9 +27,18 @@ impl FromStr for DetachKeys {
     }
 }
 
+/// What some typed keys lead to.
+#[derive(Debug, PartialEq, Eq)]
+pub struct Filtered {
+    /// The keys for the process.
+    pub forward: Vec<u8>,
+    /// Whether the sequence has followed them.
+    pub detaches: bool,
+}
+
 impl DetachKeys {
-    /// Returns the keys to forward, and whether the sequence has followed them.
-    pub fn filter(&mut self, typed: &[u8]) -> (Vec<u8>, bool) {
+    /// Takes the next keys, and holds back those that may begin the sequence.
+    pub fn filter(&mut self, typed: &[u8]) -> Filtered {
         let mut forward = Vec::with_capacity(typed.len());
         for key in typed {
             self.held.push(*key);
@@ -35,10 +46,10 @@ impl DetachKeys {
                 forward.push(self.held.remove(0));
             }
             if self.held == self.sequence {
-                return (forward, true);
+                return Filtered { forward, detaches: true };
             }
         }
-        (forward, false)
+        Filtered { forward, detaches: false }
     }
 }
 
@@ -49,9 +60,9 @@ mod tests {
     #[test]
     fn only_the_whole_sequence_detaches() {
         let mut keys: DetachKeys = "ctrl-p,CTRL-Q".parse().unwrap();
-        assert_eq!(keys.filter(b"a\x11\x10"), (b"a\x11".to_vec(), false));
-        assert_eq!(keys.filter(b"b\x10\x10"), (b"\x10b\x10".to_vec(), false));
-        assert_eq!(keys.filter(b"\x11c"), (Vec::new(), true));
+        assert_eq!(keys.filter(b"a\x11\x10"), Filtered { forward: b"a\x11".to_vec(), detaches: false });
+        assert_eq!(keys.filter(b"b\x10\x10"), Filtered { forward: b"\x10b\x10".to_vec(), detaches: false });
+        assert_eq!(keys.filter(b"\x11c"), Filtered { forward: Vec::new(), detaches: true });
         assert_eq!("ctrl-],q".parse::<DetachKeys>().unwrap().sequence, b"\x1dq");
         for text in ["", "a,", "ctrl-", "ctrl-1", "alt-a", "ü"] {
             assert!(text.parse::<DetachKeys>().is_err(), "{text}");

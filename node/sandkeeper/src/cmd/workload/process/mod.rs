@@ -10,6 +10,7 @@ use sandkeeper_cli_base::error::CliError;
 use sandkeeper_cli_base::{human, output};
 use sandkeeper_client::v1;
 use sandkeeper_client::v1::process_ref::Process;
+use sandkeeper_system::unix_time;
 
 use super::process_io::{exit_with, stopwatch};
 use crate::cmd::support::version_check::explain_no_tasks;
@@ -114,7 +115,7 @@ pub async fn run(args: ProcessArgs, context: &Context) -> Result<(), CliError> {
 }
 
 fn table(processes: &[v1::Process]) -> String {
-    let now = human::now_nanos();
+    let now = unix_time::now_nanos();
     let row = |process: &v1::Process| {
         let usage = process.usage.as_ref();
         vec![

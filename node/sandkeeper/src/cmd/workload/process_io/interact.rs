@@ -10,7 +10,7 @@ use super::{Typed, read_input, show};
 use crate::terminal::{self, TerminalMode};
 
 /// This program exits at this many stop signals, because the command may ignore them or the connection may hang.
-const ENOUGH: u32 = 3;
+const MAX_STOP_SIGNALS: u32 = 3;
 
 /// What a command has, apart from its output.
 #[derive(Clone, Copy)]
@@ -20,7 +20,7 @@ pub struct Streams {
 }
 
 impl Streams {
-    pub fn of(command: &v1::ExecCommand) -> Self {
+    pub fn new(command: &v1::ExecCommand) -> Self {
         Self { has_input: command.stdin, has_terminal: command.terminal.is_some() }
     }
 
@@ -34,7 +34,7 @@ impl Streams {
         let exit_code = tokio::select! {
             end = show(&mut output) => end.map_err(explain_lost_connection)?,
             error = feed(typed, &input) => return Err(error),
-            gave_up = signals.pass_on(&input, self.has_terminal) => return Err(gave_up),
+            error = signals.forward(&input, self.has_terminal) => return Err(error),
         };
         Ok(v1::ExecExited { exit_code, usage: output.usage().copied() })
     }
@@ -80,7 +80,7 @@ async fn feed(typed: Option<Typed>, input: &ExecInput) -> CliError {
 
 /// The signals that are forwarded to the command.
 struct Signals {
-    asking: [(Signal, SignalKind); 3],
+    stop_signals: [(Signal, SignalKind); 3],
     others: [(Signal, SignalKind); 2],
     hangup: Hangup,
     resized: Signal,
@@ -90,7 +90,11 @@ impl Signals {
     fn listen() -> Result<Self, CliError> {
         let on = |kind: SignalKind| signal(kind).map(|signal| (signal, kind));
         Ok(Self {
-            asking: [on(SignalKind::interrupt())?, on(SignalKind::terminate())?, on(SignalKind::quit())?],
+            stop_signals: [
+                on(SignalKind::interrupt())?,
+                on(SignalKind::terminate())?,
+                on(SignalKind::quit())?,
+            ],
             others: [on(SignalKind::user_defined1())?, on(SignalKind::user_defined2())?],
             hangup: Hangup::listen()?,
             resized: signal(SignalKind::window_change())?,
@@ -98,28 +102,29 @@ impl Signals {
     }
 
     /// Forwards signals and terminal resizes. Returns when this program should give up.
-    async fn pass_on(mut self, input: &ExecInput, has_terminal: bool) -> CliError {
-        let mut asked = 0;
+    async fn forward(mut self, input: &ExecInput, has_terminal: bool) -> CliError {
+        let mut stops = 0;
         loop {
-            let [int, term, quit] = &mut self.asking;
-            let [usr1, usr2] = &mut self.others;
-            let (kind, asks) = tokio::select! {
-                _ = int.0.recv() => (int.1, true),
-                _ = term.0.recv() => (term.1, true),
-                _ = quit.0.recv() => (quit.1, true),
-                _ = usr1.0.recv() => (usr1.1, false),
-                _ = usr2.0.recv() => (usr2.1, false),
+            let [(int, int_kind), (term, term_kind), (quit, quit_kind)] = &mut self.stop_signals;
+            let [(usr1, usr1_kind), (usr2, usr2_kind)] = &mut self.others;
+            let (kind, is_stop) = tokio::select! {
+                _ = int.recv() => (*int_kind, true),
+                _ = term.recv() => (*term_kind, true),
+                _ = quit.recv() => (*quit_kind, true),
+                _ = usr1.recv() => (*usr1_kind, false),
+                _ = usr2.recv() => (*usr2_kind, false),
                 () = self.hangup.received() => return anyhow::anyhow!("terminating the command: the terminal was closed").into(),
                 _ = self.resized.recv() => {
-                    if let (true, Some(size)) = (has_terminal, terminal::size()) {
+                    if has_terminal && let Some(size) = terminal::size() {
                         input.resize(size).await;
                     }
                     continue;
                 }
             };
-            asked += u32::from(asks);
-            if asked >= ENOUGH {
-                return anyhow::anyhow!("terminating the command: received {ENOUGH} stop signals").into();
+            stops += u32::from(is_stop);
+            if stops >= MAX_STOP_SIGNALS {
+                return anyhow::anyhow!("terminating the command: received {MAX_STOP_SIGNALS} stop signals")
+                    .into();
             }
             input.signal(kind.as_raw_value()).await;
         }

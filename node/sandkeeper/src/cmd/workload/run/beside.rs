@@ -80,7 +80,7 @@ pub async fn execute(
     context: &Context,
 ) -> Result<(), CliError> {
     let job = async {
-        let streams = Streams::of(&command);
+        let streams = Streams::new(&command);
         let running = context.client.exec(target::by_id(sandbox), ExecTask::Command(command)).await?;
         let exited = if interaction.is_wanted() {
             streams.connect(running).await?

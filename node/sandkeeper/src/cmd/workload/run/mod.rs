@@ -13,7 +13,7 @@ use sandkeeper_client::{Client, ClientError, Code, Reason, v1};
 use tokio::time::sleep;
 use uuid::Uuid;
 
-use super::attach::{START, follow};
+use super::attach::{START_TIMEOUT, follow};
 use crate::cmd::spec::egress::EgressArgs;
 use crate::cmd::spec::lifecycle::LifecycleArgs;
 use crate::cmd::spec::mounts::{MountArgs, create_when_released};
@@ -21,7 +21,7 @@ use crate::cmd::spec::secret_env::SecretArgs;
 use crate::cmd::spec::{self, Mode, SpecArgs};
 use crate::cmd::target;
 
-/// The interval at which an interrupted `run` looks for the sandbox that it created.
+/// The interval at which an interrupted `run` polls for the sandbox that it created.
 const LOOKUP_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Run a job in a new sandbox, stream its output, exit with its exit code, and remove it
@@ -80,7 +80,7 @@ pub async fn run(args: RunArgs, context: &Context) -> Result<(), CliError> {
         name if name.is_empty() => format!("run-{}", &Uuid::new_v4().simple().to_string()[..12]),
         name => name,
     };
-    let timeout = START + args.spec.waits_for_capacity();
+    let timeout = START_TIMEOUT + args.spec.capacity_wait();
     let request_id = Uuid::new_v4().to_string();
     let given = spec::given(args.spec, args.life, &args.egress, args.mounts)?;
     let request = spec::request(name.clone(), Mode::Fast, given, request_id, context.namespace());
@@ -88,16 +88,16 @@ pub async fn run(args: RunArgs, context: &Context) -> Result<(), CliError> {
     let command = beside::take_command(&mut request, args.interaction)?;
     let waits_for_start = request.mode() == v1::Mode::Strong;
     let client = if waits_for_start { context.client_with_deadline(timeout) } else { context.client.clone() };
-    let (sandbox, signal) = Box::pin(make(request, &client, &mut interrupt, context)).await?;
+    let (sandbox, signal) = Box::pin(create(request, &client, &mut interrupt, context)).await?;
     if signal.is_none() && !sandbox.template.is_empty() && !sandbox.claimed {
         note(spec::origin(&sandbox));
     }
-    let this = target::by_id(&sandbox);
+    let sandbox_ref = target::by_id(&sandbox);
     let sandbox_id = &sandbox.sandbox_id;
     let job = async {
         match command {
             Some(command) => beside::execute(command, args.interaction, &sandbox, args.keep, context).await,
-            None => follow(&name, this.clone(), None, timeout, context).await,
+            None => follow(&name, sandbox_ref.clone(), None, timeout, context).await,
         }
     };
     let followed = if let Some(signal) = signal {
@@ -108,7 +108,7 @@ pub async fn run(args: RunArgs, context: &Context) -> Result<(), CliError> {
             signal = interrupt.received() => Err(signal),
         }
     };
-    let (ended, is_wanted) = match followed {
+    let (ended, is_kept) = match followed {
         Err(signal) => (Err(CliError::Exit(128 + signal)), false),
         // The output pipe was closed.
         Ok(Err(CliError::PipeClosed)) => (Err(CliError::Exit(BROKEN_PIPE)), args.keep),
@@ -123,19 +123,21 @@ pub async fn run(args: RunArgs, context: &Context) -> Result<(), CliError> {
             (broken, true)
         }
     };
-    if is_wanted {
+    if is_kept {
         return ended;
     }
     // Someone stopped the job in order to keep its volumes.
-    if ended.is_err() && is_stopped(&this, context).await {
+    if ended.is_err() && is_stopped(&sandbox_ref, context).await {
         note(format!(
             "{name} was stopped and is kept; run `sandkeeper start {}` to start it again",
             context.naming(&name)
         ));
         return ended;
     }
-    let terminate =
-        v1::TerminateSandboxRequest { r#ref: Some(this.clone()), ..v1::TerminateSandboxRequest::default() };
+    let terminate = v1::TerminateSandboxRequest {
+        r#ref: Some(sandbox_ref.clone()),
+        ..v1::TerminateSandboxRequest::default()
+    };
     // The exit code is the job's, even if the removal fails.
     if let Err(error) = context.default_client().terminate(terminate).await
         // It expired, or someone else terminated it.
@@ -153,7 +155,7 @@ async fn is_stopped(sandbox: &v1::SandboxRef, context: &Context) -> bool {
 }
 
 /// Creates the sandbox. Returns it and any signal received meanwhile.
-async fn make(
+async fn create(
     request: v1::CreateSandboxRequest,
     client: &Client,
     interrupt: &mut Interrupt,
@@ -161,19 +163,18 @@ async fn make(
 ) -> Result<(v1::Sandbox, Option<u8>), CliError> {
     let name = request.name.clone();
     let what = format!("creating {}", request.name);
-    let answer = tokio::select! {
-        answer = with_progress(&what, Box::pin(create_when_released(client, request.clone()))) => Ok(answer),
+    let response = tokio::select! {
+        response = with_progress(&what, Box::pin(create_when_released(client, request.clone()))) => Ok(response),
         signal = interrupt.received() => Err(signal),
     };
-    let mut signal = answer.as_ref().err().copied();
-    let is_certain =
-        matches!(&answer, Ok(answer) if !answer.as_ref().is_err_and(ClientError::may_have_taken_effect));
-    let made = match answer {
+    let mut signal = response.as_ref().err().copied();
+    let is_certain = matches!(&response, Ok(response) if !response.as_ref().is_err_and(ClientError::may_have_taken_effect));
+    let created = match response {
         Ok(Err(error)) if error.is(Reason::AgentLost) => {
             discard_lost(&error, context).await;
             return Err(error.into());
         }
-        Ok(answer) if is_certain => answer?.sandbox.unwrap_or_default(),
+        Ok(response) if is_certain => response?.sandbox.unwrap_or_default(),
         // The create may have taken effect. Repeat it to learn the ID, so that the sandbox can be terminated.
         _ => {
             let client = context.default_client();
@@ -181,7 +182,7 @@ async fn make(
             let mut again = Box::pin(with_progress(&what, client.create(request.clone())));
             let again = loop {
                 tokio::select! {
-                    made = &mut again => break made.map(|made| made.sandbox.unwrap_or_default()).map_err(CliError::from),
+                    created = &mut again => break created.map(|created| created.sandbox.unwrap_or_default()).map_err(CliError::from),
                     // A STRONG create responds only when the sandbox runs, which may take minutes.
                     found = Box::pin(find(&request, &client)), if is_strong && signal.is_some() => break Ok(found),
                     // Keep waiting after the first signal, so that the job can be terminated. Give up at the second.
@@ -202,7 +203,7 @@ async fn make(
             })?
         }
     };
-    Ok((made, signal))
+    Ok((created, signal))
 }
 
 /// Terminates the sandbox of a create whose agent was lost. It would otherwise start when that agent returns.
