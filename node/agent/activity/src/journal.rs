@@ -26,12 +26,12 @@ use tokio::sync::oneshot;
 /// A file is rotated at this size.
 const FILE_BYTES: u64 = 1 << 20;
 /// The entries that wait for the disk. Further ones are dropped, because a slow disk must not delay commands.
-const QUEUED: usize = 4096;
+const MAX_QUEUED_ENTRIES: usize = 4096;
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The queue of the thread that writes this process's entries.
 static WRITES: LazyLock<SyncSender<Box<dyn FnOnce() + Send>>> = LazyLock::new(|| {
-    let (queue, writes) = sync_channel::<Box<dyn FnOnce() + Send>>(QUEUED);
+    let (queue, writes) = sync_channel::<Box<dyn FnOnce() + Send>>(MAX_QUEUED_ENTRIES);
     let started = std::thread::Builder::new()
         .name("activity".into())
         .spawn(|| writes.into_iter().for_each(|write| write()));

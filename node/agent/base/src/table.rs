@@ -11,7 +11,7 @@ use crate::capacity::Capacity;
 use crate::lease::LeaseTerms;
 use crate::spec::{EgressPlan, SandboxSpec, SavedMemory};
 
-/// What a create command asks for.
+/// What a create command asks for: a sandbox's spec, and the terms under which it may run.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Order {
     /// The sandbox's spec.

@@ -72,12 +72,6 @@ impl IdMap {
         if self == Self::Identity && sandbox.nesting() { Self::Shifted } else { self }
     }
 
-    /// The earlier name of [`Self::for_sandbox`].
-    #[must_use]
-    pub fn of(self, sandbox: &SandboxSpec) -> Self {
-        self.for_sandbox(sandbox)
-    }
-
     /// The host id of a container's id. An id that has no mapping becomes nobody, or root if the agent is rootless.
     pub fn host(self, id: u32) -> u32 {
         match self {

@@ -313,7 +313,7 @@ impl Loop {
                 self.plan(Input::Opened { session }, now).await
             }
             Message::Closed { session } => self.plan(Input::Closed { session }, now).await,
-            Message::SentAway { server, reason, duplicate, registered_start } => {
+            Message::Rejected { server, reason, duplicate, registered_start } => {
                 self.executor.raise_start(registered_start).await?;
                 if duplicate {
                     self.executor.mark_duplicate(reason.clone()).await?;

@@ -50,7 +50,7 @@ use crate::volume_sync::VolumeSync;
 use crate::wire;
 
 /// How long runtime calls may continue during shutdown.
-const LATE_CALLS: Duration = Duration::from_secs(4);
+const SHUTDOWN_GRACE: Duration = Duration::from_secs(4);
 /// The initial and maximum backoff after a failed runtime call.
 const FIRST_RETRY_DELAY: Duration = Duration::from_millis(200);
 const LONGEST_RETRY_DELAY: Duration = Duration::from_secs(10);
@@ -416,7 +416,7 @@ impl Executor {
             // At shutdown, calls in progress get some time to finish.
             let late = async {
                 token.cancelled().await;
-                tokio::time::sleep(LATE_CALLS).await;
+                tokio::time::sleep(SHUTDOWN_GRACE).await;
             };
             tokio::select! {
                 biased;

@@ -42,7 +42,7 @@ pub(crate) enum Message {
         heard: Option<BootTime>,
     },
     /// A control node has rejected the agent permanently.
-    SentAway {
+    Rejected {
         /// Its address.
         server: String,
         /// Why.

@@ -231,7 +231,7 @@ impl Judge<'_> {
         let run = run_on(output)?;
         let mut start = Vec::new();
         output.rewind()?;
-        output.take(jury::KEPT as u64).read_to_end(&mut start)?;
+        output.take(jury::KEPT_BYTES as u64).read_to_end(&mut start)?;
         let comment = run.result.clone();
         checker.ruling(run, &start, || {
             let lacks_answer = answer.metadata()?.len() == 0;

@@ -19,7 +19,7 @@ use super::cache::{Cache, CachedFile, Entry};
 /// The most input in one message to a supervisor.
 const CHUNK_BYTES: usize = 64 * 1024;
 /// The concurrent downloads of one job.
-const DOWNLOADS: usize = 4;
+const MAX_DOWNLOADS: usize = 4;
 
 /// Holds the blobs of a job in the cache.
 pub(super) struct Inputs {
@@ -77,7 +77,7 @@ impl Inputs {
             }
             .boxed()
         };
-        let blobs = stream::iter(digests).map(fetch).buffer_unordered(DOWNLOADS).try_collect().await;
+        let blobs = stream::iter(digests).map(fetch).buffer_unordered(MAX_DOWNLOADS).try_collect().await;
         if !ranges.is_empty() {
             let cache = Arc::clone(cache);
             blocking(move || cache.trim()).await;

@@ -11,12 +11,12 @@ use super::scores::Award;
 use super::{compiled, testlib};
 
 /// How much of each of its streams and feedback files is kept, and the least that it may write.
-pub(super) const KEPT: usize = 64 << 10;
+pub(super) const KEPT_BYTES: usize = 64 << 10;
 const MIN_OUTPUT: u64 = 128 << 20;
 /// The exit codes of the style ICPC, and its feedback files.
 const ACCEPTS: i32 = 42;
 const REJECTS: i32 = 43;
-const TEXTS: [&str; 5] =
+const FEEDBACK_FILES: [&str; 5] =
     ["judgeerror.txt", "judgemessage.txt", "teammessage.txt", "score.txt", "score_multiplier.txt"];
 /// Keeps every sum finite.
 const MAX_AWARD: f64 = 1e100;
@@ -52,11 +52,14 @@ impl<'a> Jury<'a> {
         let limits = tool_limits(spec.time_limit, spec.memory_limit, context.task.max_output.max(MIN_OUTPUT));
         let mut run = Run { limits, keeps_files: spec.max_passes > 1, ..Run::default() };
         if spec.style() == CheckerStyle::Icpc {
-            run.collect =
-                TEXTS.iter().map(|name| format!("{FEEDBACK}{name}")).chain([NEXT_PASS.into()]).collect();
+            run.collect = FEEDBACK_FILES
+                .iter()
+                .map(|name| format!("{FEEDBACK}{name}"))
+                .chain([NEXT_PASS.into()])
+                .collect();
         }
         Ok(Self {
-            program: Program { runner: compiled::start(context, role, spec)?, run, kept: KEPT },
+            program: Program { runner: compiled::start(context, role, spec)?, run, kept: KEPT_BYTES },
             role,
             spec,
         })
@@ -112,11 +115,11 @@ impl<'a> Jury<'a> {
 
     fn read_feedback(&self, run: &v1::CaseResult, mut files: Vec<(String, File)>) -> io::Result<Ruling> {
         let next_input = files.pop_if(|(path, _)| path == NEXT_PASS).map(|(_, file)| file);
-        let mut texts = TEXTS.map(|_| Vec::new());
-        for (name, content) in TEXTS.into_iter().zip(&mut texts) {
+        let mut texts = FEEDBACK_FILES.map(|_| Vec::new());
+        for (name, content) in FEEDBACK_FILES.into_iter().zip(&mut texts) {
             if let Some((_, file)) = files.iter().find(|(path, _)| path.strip_prefix(FEEDBACK) == Some(name))
             {
-                file.take(KEPT as u64).read_to_end(content)?;
+                file.take(KEPT_BYTES as u64).read_to_end(content)?;
             }
         }
         let [error, for_judge, for_team, points, share] = texts.each_ref().map(Vec::as_slice);

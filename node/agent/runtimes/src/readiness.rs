@@ -174,8 +174,8 @@ impl Marks {
         files::replace(&self.0.join(sandbox_id), generation.to_string().as_bytes(), Durability::UntilReboot)
     }
 
-    /// Returns the sandboxes of `there` (generations by id) that have been ready, and deletes all other marks. Blocks.
-    pub fn recover(&self, there: &BTreeMap<String, u64>) -> Result<BTreeSet<String>, FileFault> {
+    /// Returns the sandboxes of `generations` (by id) that have been ready, and deletes all other marks. Blocks.
+    pub fn recover(&self, generations: &BTreeMap<String, u64>) -> Result<BTreeSet<String>, FileFault> {
         let entries = match fs::read_dir(&self.0) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(BTreeSet::new()),
             entries => entries.map_err(FileFault::of("list", &self.0))?,
@@ -186,7 +186,7 @@ impl Marks {
             let id = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
             let marked =
                 files::read_if_there(&path)?.and_then(|mark| String::from_utf8(mark).ok()?.parse().ok());
-            if marked.is_some() && there.get(&id) == marked.as_ref() {
+            if marked.is_some() && generations.get(&id) == marked.as_ref() {
                 ready.insert(id);
             } else {
                 files::remove(&path)?;
@@ -245,7 +245,9 @@ mod tests {
             std::future::pending::<Infallible>().await
         };
         let result = tokio::select! {
-            result = wait_until_ready(&probe, None, || check(&runtime, &spec, &probe.check), drop) => result.map_err(|failure| failure.reason),
+            result = wait_until_ready(&probe, None, || check(&runtime, &spec, &probe.check), drop) => {
+                result.map_err(|failure| failure.reason)
+            }
             never = server => match never {},
         };
         (result, request)
@@ -342,14 +344,14 @@ mod tests {
     fn a_mark_applies_to_one_generation() {
         let dir = tempfile::tempdir().unwrap();
         let marks = Marks::new(dir.path());
-        let there = BTreeMap::from([("a".to_owned(), 1), ("b".to_owned(), 2), ("c".to_owned(), 1)]);
-        assert_eq!(marks.recover(&there).unwrap(), BTreeSet::new());
+        let generations = BTreeMap::from([("a".to_owned(), 1), ("b".to_owned(), 2), ("c".to_owned(), 1)]);
+        assert_eq!(marks.recover(&generations).unwrap(), BTreeSet::new());
         for (id, generation) in [("a", 1), ("b", 1), ("c", 1), ("gone", 1)] {
             marks.set(id, generation).unwrap();
         }
         marks.clear("c").unwrap();
         marks.clear("c").unwrap();
-        assert_eq!(marks.recover(&there).unwrap(), BTreeSet::from(["a".to_owned()]));
+        assert_eq!(marks.recover(&generations).unwrap(), BTreeSet::from(["a".to_owned()]));
         assert_eq!(
             fs::read_dir(dir.path().join("ready")).unwrap().count(),
             1,

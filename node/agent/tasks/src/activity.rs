@@ -12,7 +12,7 @@ use sandkeeper_agent_runtimes::runtime::Tasks;
 use sandkeeper_proto::v1::exec_output::Output;
 use sandkeeper_proto::v1::{self, TunnelFailureKind};
 
-use super::{CHUNK, Failure, Up};
+use super::{CHUNK_BYTES, Failure, Up};
 
 pub(super) async fn send(
     up: &Up,
@@ -40,7 +40,7 @@ pub(super) async fn send(
         _ => Failure::new(TunnelFailureKind::Unspecified, format!("cannot read the activity: {error}")),
     };
     let data = Bytes::from(read.map_err(failed)?);
-    for part in data.chunks(CHUNK) {
+    for part in data.chunks(CHUNK_BYTES) {
         if up.send(Output::Stdout(data.slice_ref(part))).await.is_err() {
             return Ok(());
         }

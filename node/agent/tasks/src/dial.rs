@@ -14,9 +14,9 @@ use super::{Down, Tunnel, Up};
 use crate::connections::{Attempt, Calling, Reached, TunnelConnection, TunnelConnections};
 
 /// The most messages queued for the caller before backpressure applies.
-pub(super) const AHEAD: usize = 4;
+pub(super) const MAX_QUEUED_MESSAGES: usize = 4;
 /// The most messages that are sent before the response, and kept for another attempt.
-const EARLY: usize = 8;
+const MAX_EARLY_MESSAGES: usize = 8;
 
 type Queue = mpsc::Receiver<v1::TunnelUp>;
 
@@ -35,7 +35,7 @@ struct Call {
 
 /// A tunnel that ends if its dial fails or is dropped.
 pub(super) fn prepare(tunnel_id: String) -> (Tunnel, Dial) {
-    let (up, queue) = mpsc::channel(AHEAD);
+    let (up, queue) = mpsc::channel(MAX_QUEUED_MESSAGES);
     let (down, connected) = oneshot::channel::<Down>();
     let sent = vec![v1::TunnelUp { tunnel_id, ..v1::TunnelUp::default() }];
     let tunnel =
@@ -71,7 +71,7 @@ impl Dial {
 
 impl Attempt for Call {
     fn call<'a>(&'a mut self, client: &'a mut AgentServiceClient<Channel>) -> Calling<'a> {
-        let (early, queued) = mpsc::channel(EARLY);
+        let (early, queued) = mpsc::channel(MAX_EARLY_MESSAGES);
         let (hand_over, later) = oneshot::channel::<Queue>();
         self.hand_over = Some(hand_over);
         let later = later.map(stream::iter).flatten_stream().map(ReceiverStream::new).flatten();
@@ -83,7 +83,7 @@ impl Attempt for Call {
                 tokio::select! {
                     biased;
                     response = &mut response => return response,
-                    Some(message) = self.queue.recv(), if self.sent.len() <= EARLY => {
+                    Some(message) = self.queue.recv(), if self.sent.len() <= MAX_EARLY_MESSAGES => {
                         // It has space. If the call has failed, the next attempt sends the message.
                         let _ = early.try_send(message.clone());
                         self.sent.push(message);

@@ -19,7 +19,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::input::{InputBuffer, Space};
-use super::{CHUNK, Down, Failure, Gone, Tunnel, Up};
+use super::{CHUNK_BYTES, Down, Failure, Gone, Tunnel, Up};
 
 /// A command's children may keep its output open after it exits. Reading stops after the drain timeout, or after more
 /// than any pipe holds (fs.pipe-max-size).
@@ -65,7 +65,7 @@ fn size(wire: v1::TerminalSize) -> Size {
 }
 
 async fn join(up: &Up, down: &mut Down, buffer: &InputBuffer, exec: Exec) -> Result<(), Failure> {
-    let Exec { stdin, stdout, stderr, requests, end, silence } = exec;
+    let Exec { stdin, stdout, stderr, requests, end, drain_timeout } = exec;
     let is_terminal = stderr.is_none();
     let started = v1::ExecStarted { stdin_window: STDIN_WINDOW as u64, ..v1::ExecStarted::default() };
     if up.send(Output::Started(started)).await.is_err() {
@@ -82,12 +82,12 @@ async fn join(up: &Up, down: &mut Down, buffer: &InputBuffer, exec: Exec) -> Res
         };
         let stderr = async {
             match stderr {
-                Some(stderr) => forward_output(stderr, Output::Stderr, up, &ended, silence).await,
+                Some(stderr) => forward_output(stderr, Output::Stderr, up, &ended, drain_timeout).await,
                 None => Ok(()),
             }
         };
         let (end, out, err) =
-            tokio::join!(end, forward_output(stdout, Output::Stdout, up, &ended, silence), stderr);
+            tokio::join!(end, forward_output(stdout, Output::Stdout, up, &ended, drain_timeout), stderr);
         (end, out.and(err))
     };
     let (end, forwarded) = tokio::select! {
@@ -185,16 +185,15 @@ async fn forward_output(
     output: fn(Bytes) -> Output,
     up: &Up,
     ended: &CancellationToken,
-    silence: Duration,
+    mut drain_timeout: Duration,
 ) -> Result<(), Gone> {
     let mut buffer = BytesMut::new();
     // Both limits are totals for the output after the exit.
     let mut rest = MAX_PIPE_BYTES;
-    let mut drain_timeout = silence;
     while rest > 0 {
         // Small reads share one allocation.
-        if buffer.capacity() < CHUNK / 8 {
-            buffer.reserve(CHUNK);
+        if buffer.capacity() < CHUNK_BYTES / 8 {
+            buffer.reserve(CHUNK_BYTES);
         }
         let was_over = ended.is_cancelled();
         let began = Instant::now();

@@ -60,7 +60,7 @@ use sandkeeper_agent_runtimes::runtime::{LogError, Runtime};
 use sandkeeper_agent_runtimes::usage::InUse;
 
 /// The most bytes in one message.
-const CHUNK: usize = 32 * 1024;
+const CHUNK_BYTES: usize = 32 * 1024;
 /// How long a stopping agent waits to notify a caller.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 

@@ -159,7 +159,7 @@ mod tests {
 
     use tokio::sync::mpsc;
 
-    use super::super::dial::AHEAD;
+    use super::super::dial::MAX_QUEUED_MESSAGES;
     use super::*;
 
     async fn next(queue: &mut mpsc::Receiver<v1::TunnelUp>) -> Option<bytes::Bytes> {
@@ -176,7 +176,7 @@ mod tests {
         let mut file = std::fs::File::create(&path).unwrap();
         file.write_all(b"first ").unwrap();
         let source = Source { path, clock: None, ended: CancellationToken::new() };
-        let (sender, mut queue) = mpsc::channel(AHEAD);
+        let (sender, mut queue) = mpsc::channel(MAX_QUEUED_MESSAGES);
         let ended = source.ended.clone();
         let copying = tokio::spawn(async move {
             copy(&source, &v1::LogsRequest { follow: true, ..v1::LogsRequest::default() }, &Up(sender)).await
@@ -194,7 +194,7 @@ mod tests {
 
     fn follow(path: PathBuf, request: v1::LogsRequest) -> mpsc::Receiver<v1::TunnelUp> {
         let source = Source { path, clock: None, ended: CancellationToken::new() };
-        let (sender, queue) = mpsc::channel(AHEAD);
+        let (sender, queue) = mpsc::channel(MAX_QUEUED_MESSAGES);
         let request = v1::LogsRequest { follow: true, ..request };
         tokio::spawn(async move { copy(&source, &request, &Up(sender)).await });
         queue
@@ -235,7 +235,7 @@ mod tests {
     #[tokio::test]
     async fn a_missing_log_is_reported() {
         let source = Source { path: "/nonexistent/log".into(), clock: None, ended: CancellationToken::new() };
-        let (sender, _queue) = mpsc::channel(AHEAD);
+        let (sender, _queue) = mpsc::channel(MAX_QUEUED_MESSAGES);
         let error = copy(&source, &v1::LogsRequest::default(), &Up(sender)).await.unwrap_err();
         assert!(error.reason.contains("written nothing"), "{error:?}");
     }

@@ -37,16 +37,16 @@ use crate::wire;
 
 /// The initial and maximum reconnect backoff. A restarted node may become leader at once, and cannot start sandboxes
 /// here until it is dialled.
-const FIRST_PAUSE: Duration = Duration::from_millis(100);
-const LONGEST_PAUSE: Duration = Duration::from_secs(2);
+const FIRST_RECONNECT_DELAY: Duration = Duration::from_millis(100);
+const LONGEST_RECONNECT_DELAY: Duration = Duration::from_secs(2);
 /// The pause of an agent that a control node keeps rejecting.
-const REJECTED_PAUSE: Duration = Duration::from_secs(5);
+const REJECTED_DELAY: Duration = Duration::from_secs(5);
 /// So many rejections in a row are retried as fast as other failures, because a new certificate may be on its way.
 const QUICK_RETRIES: u32 = 5;
 /// How often to check for addresses without a session.
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// How often to recheck an address whose node has a session through another address.
-const SAME_NODE_PAUSE: Duration = Duration::from_secs(1);
+const SAME_NODE_DELAY: Duration = Duration::from_secs(1);
 /// A session that lasts this long resets the backoff. A node that accepts agents and drops them at once needs backoff
 /// as much as an unreachable one.
 const STABLE_AFTER: Duration = Duration::from_secs(10);
@@ -209,8 +209,8 @@ async fn keep_one(sessions: Arc<Sessions>, address: SocketAddr, token: Cancellat
     let pauses = || {
         ExponentialBuilder::default()
             .with_jitter()
-            .with_min_delay(FIRST_PAUSE)
-            .with_max_delay(LONGEST_PAUSE)
+            .with_min_delay(FIRST_RECONNECT_DELAY)
+            .with_max_delay(LONGEST_RECONNECT_DELAY)
             .without_max_times()
             .build()
     };
@@ -223,7 +223,7 @@ async fn keep_one(sessions: Arc<Sessions>, address: SocketAddr, token: Cancellat
         if sessions.has_session_elsewhere(address) {
             tokio::select! {
                 () = token.cancelled() => return,
-                () = tokio::time::sleep(SAME_NODE_PAUSE) => continue,
+                () = tokio::time::sleep(SAME_NODE_DELAY) => continue,
             }
         }
         let number = sessions.last.fetch_add(1, Ordering::Relaxed) + 1;
@@ -245,7 +245,8 @@ async fn keep_one(sessions: Arc<Sessions>, address: SocketAddr, token: Cancellat
             rejection = String::new();
             rejections = 0;
         }
-        let mut next_pause = || backoff.next().unwrap_or(LONGEST_PAUSE).min(LONGEST_PAUSE);
+        let mut next_pause =
+            || backoff.next().unwrap_or(LONGEST_RECONNECT_DELAY).min(LONGEST_RECONNECT_DELAY);
         let pause = match end {
             End::Cancelled => return,
             End::NotReached(error) => {
@@ -261,7 +262,7 @@ async fn keep_one(sessions: Arc<Sessions>, address: SocketAddr, token: Cancellat
                 }
                 rejection = error;
                 rejections = rejections.saturating_add(1);
-                if rejections > QUICK_RETRIES { jittered(REJECTED_PAUSE) } else { next_pause() }
+                if rejections > QUICK_RETRIES { jittered(REJECTED_DELAY) } else { next_pause() }
             }
             End::Lost(error) => {
                 tracing::warn!(server = %address, session = number, error, "session lost");
@@ -275,7 +276,7 @@ async fn keep_one(sessions: Arc<Sessions>, address: SocketAddr, token: Cancellat
             }
             End::Superseded => {
                 tracing::info!(server = %address, session = number, "the control node has a newer session through another address");
-                SAME_NODE_PAUSE
+                SAME_NODE_DELAY
             }
         };
         sessions.directory.look_up_now();

@@ -23,7 +23,7 @@ use crate::mailbox::{Link, Message};
 use crate::wire;
 
 /// The most messages queued for a control node. An inventory of 100,000 sandboxes takes 200.
-const OUTBOUND: usize = 1_024;
+const MAX_QUEUED_MESSAGES: usize = 1_024;
 /// The timeout for connecting, and again for the welcome.
 const OPENING_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -31,7 +31,7 @@ const OPENING_TIMEOUT: Duration = Duration::from_secs(10);
 const MAX_UNACKNOWLEDGED: usize = 60;
 
 /// The delay before a node of another cluster is dialed again. One of ours may have its address by then.
-const FOREIGN_PAUSE: Duration = Duration::from_secs(10);
+const FOREIGN_NODE_DELAY: Duration = Duration::from_secs(10);
 
 /// How a session ended.
 #[derive(Debug)]
@@ -74,7 +74,7 @@ pub(super) async fn run(
         Ok(connected) => connected,
         Err(error) => return End::NotReached(with_causes(&error)),
     };
-    let (outbound, queue) = mpsc::channel(OUTBOUND);
+    let (outbound, queue) = mpsc::channel(MAX_QUEUED_MESSAGES);
     let hello = wire::message(Up::Hello(sessions.hello(number)));
     if outbound.try_send(hello).is_err() {
         return End::NotReached("cannot queue the hello".to_owned());
@@ -351,7 +351,7 @@ impl SessionStream<'_> {
             // An immediate retry would get the same welcome.
             Ok(()) if foreign => {
                 let reason = "the control node belongs to another cluster".to_owned();
-                Some(End::Goodbye { reason, retry_after: FOREIGN_PAUSE })
+                Some(End::Goodbye { reason, retry_after: FOREIGN_NODE_DELAY })
             }
             Ok(()) => None,
             Err(_) => Some(End::Cancelled),
@@ -394,7 +394,7 @@ impl SessionStream<'_> {
             let server = self.address.to_string();
             let reason = goodbye.reason.clone();
             let v1::Goodbye { duplicate, registered_start, .. } = *goodbye;
-            let message = Message::SentAway { server, reason, duplicate, registered_start };
+            let message = Message::Rejected { server, reason, duplicate, registered_start };
             // This stops the loop, unless it has already stopped.
             let _ = self.sessions.mailbox.send(message).await;
         }

@@ -28,7 +28,7 @@ use crate::{Failure, Tunnel, Up};
 
 /// A call that is silent for this long is detached. A control node takes 20 s to give up on a silent caller, and would
 /// then close the task.
-const SILENCE: Duration = Duration::from_secs(15);
+const SILENCE_TIMEOUT: Duration = Duration::from_secs(15);
 /// A task that consumes this much input within this time gets an [`EXTRA_WINDOW`], if one is free.
 const WIDEN_AFTER: u64 = 256 * 1024;
 const WIDEN_WITHIN: Duration = Duration::from_secs(2);
@@ -231,7 +231,7 @@ impl Session {
     fn attach(&mut self, socket: UnixStream) {
         let (reader, writer) = socket.into_split();
         self.kept.rewind();
-        self.deadline = Instant::now() + SILENCE;
+        self.deadline = Instant::now() + SILENCE_TIMEOUT;
         self.call = Some(Call {
             frames: Frames::new(Box::new(reader)),
             writer,
@@ -263,7 +263,7 @@ impl Session {
         }
         call.is_confirmed = true;
         call.is_pinged |= frame.ping;
-        self.deadline = Instant::now() + SILENCE;
+        self.deadline = Instant::now() + SILENCE_TIMEOUT;
         self.kept.acknowledge(frame.acknowledged);
         if frame.disconnect_grace_millis > 0 {
             let wanted = Duration::from_millis(frame.disconnect_grace_millis.into());

@@ -38,7 +38,7 @@ use crate::runtime::container::spec::capabilities;
 use crate::runtime::container::supervisor::RELAY_GRACE;
 use crate::runtime::container::user::User;
 use crate::runtime::exec::{
-    Exec, ExecEnd, ExecError, ExecRequest, ExecSpec, FilesTask, REQUESTS, start_copy,
+    Exec, ExecEnd, ExecError, ExecRequest, ExecSpec, FilesTask, MAX_QUEUED_REQUESTS, start_copy,
 };
 use crate::runtime::shim_client;
 
@@ -49,7 +49,7 @@ const DIR_PREFIX: &str = "exec-";
 /// How long a command may take to end once its caller has gone, before it is killed.
 const GRACE: Duration = Duration::from_secs(3);
 /// When a command's exit is reported, containerd's shim may still have output to forward, and may be starved of CPU.
-const SILENCE: Duration = Duration::from_secs(2);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 /// The retry interval while containerd is down.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
@@ -162,7 +162,7 @@ async fn start(
         launch(shared, container, process, stdin).await?;
     let running = Arc::new(running);
     let terminal = stderr.is_none();
-    let (requests, queue) = mpsc::channel(REQUESTS);
+    let (requests, queue) = mpsc::channel(MAX_QUEUED_REQUESTS);
     let closed = CancellationToken::new();
     let stdin = fifos.open_input().map_err(failed)?.map(|pipe| {
         let end = if terminal { CancellationToken::new() } else { closed.clone() };
@@ -175,7 +175,7 @@ async fn start(
     let stdout = output(stdout);
     let stderr = stderr.map(output);
     let end = Box::pin(running.until_the_end(queue, closed));
-    Ok(Exec { stdin, stdout, stderr, requests, end, silence: SILENCE })
+    Ok(Exec { stdin, stdout, stderr, requests, end, drain_timeout: DRAIN_TIMEOUT })
 }
 
 /// Copies with our own program in the container's namespaces, because the image may have no `tar`.

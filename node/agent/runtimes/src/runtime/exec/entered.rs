@@ -22,7 +22,7 @@ use crate::runtime::shim_client::{ForkClient, nothing};
 /// The longest that a start may take before it counts as failed.
 const START_DEADLINE: Duration = Duration::from_secs(10);
 /// What a copy has written is in the pipe when it exits.
-const SILENCE: Duration = Duration::from_millis(100);
+const DRAIN_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// Starts a supervisor on `listener`, and waits until it runs in the background. Blocks.
 pub(in crate::runtime) fn start_supervisor(
@@ -76,7 +76,7 @@ pub(in crate::runtime) async fn start_copy(
         // A copy takes no signals.
         requests: mpsc::channel(1).0,
         end: Box::pin(async move { exit_code(reports.next_line().await.transpose()) }),
-        silence: SILENCE,
+        drain_timeout: DRAIN_TIMEOUT,
     })
 }
 

@@ -17,7 +17,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::mpsc;
 
 /// The most queued signals and resizes of a command.
-pub(super) const REQUESTS: usize = 16;
+pub(super) const MAX_QUEUED_REQUESTS: usize = 16;
 
 /// The command to run, and its options.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -95,7 +95,7 @@ pub struct Exec {
     /// Waits for its exit, and delivers `requests`. It must be polled continuously.
     pub end: Pin<Box<dyn Future<Output = ExecEnd> + Send>>,
     /// The total time to wait for output after its exit, because its children may keep the streams open.
-    pub silence: Duration,
+    pub drain_timeout: Duration,
 }
 
 impl fmt::Debug for Exec {

@@ -164,7 +164,7 @@ impl Containers {
         }
         let digest = packed.blobs.last().map(|(manifest, _)| manifest.digest.clone()).unwrap_or_default();
         let saved = blocking(move || {
-            // The turn lasts until the history is stored.
+            // The closure must own all of it, so that the turn lasts until the history is stored.
             let packed = packed;
             packed.history.save()
         });

@@ -89,13 +89,13 @@ async fn output_ends_with_its_command() {
     let containerd = Containerd::busybox();
     let agent = upgraded_agent(&containerd).await;
     let exec = agent.runtime.exec("a", sh("echo done")).await.unwrap();
-    let Exec { mut stdout, mut stderr, requests: _held, end, silence, .. } = exec;
+    let Exec { mut stdout, mut stderr, requests: _held, end, drain_timeout, .. } = exec;
     let (mut output, mut errors) = (Vec::new(), Vec::new());
     let read = async {
         stdout.read_to_end(&mut output).await.unwrap();
         stderr.as_mut().unwrap().read_to_end(&mut errors).await.unwrap();
     };
-    let (ended, read) = tokio::join!(end, timeout(silence, read));
+    let (ended, read) = tokio::join!(end, timeout(drain_timeout, read));
     assert_eq!((ended, read.is_ok()), (Ok(0), true));
     assert_eq!((&output[..], &errors[..]), (&b"done\n"[..], &b""[..]));
     agent.runtime.remove("a", Duration::ZERO).await.unwrap();
