@@ -103,9 +103,9 @@ pub use state::{
     Agent, AgentStatus, BatchSandbox, Cluster, Consumption, CopyVerdict, DiskCapacity, Drain, Facet,
     FleetCapacity, FoundImage, Hashed, Held, Impossible, Job, JobGroup, JobProgress, JobQueue, LayerVersion,
     Listing, MAX_BASES, MemorySnapshot, NameIndex, NamedTemplate, Phase, Pin, PoolDemand, PoolStatus,
-    Reference, RememberedBatch, RequestKey, RequestRecord, RequestResult, Restored, Sandbox, SandboxRecord,
-    Search, StartOrder, StartPosition, State, Status, StreamAnswer, StreamClient, Suspension, TOGETHER_NANOS,
-    USAGE_DAY, USAGE_HOUR, USAGE_HOURLY_DAYS, Volume, VolumeKey, VolumeSnapshot,
+    ReadableLayer, Reference, RememberedBatch, RequestKey, RequestRecord, RequestResult, Restored, Sandbox,
+    SandboxRecord, Search, StartOrder, StartPosition, State, Status, StreamAnswer, StreamClient, Suspension,
+    TOGETHER_NANOS, USAGE_DAY, USAGE_HOUR, USAGE_HOURLY_DAYS, Volume, VolumeKey, VolumeSnapshot,
 };
 pub use status::cause::{CauseKind, SaveState, StatusCause};
 pub use status::wait::Wait;

@@ -5,10 +5,8 @@ use std::collections::BTreeMap;
 use sandkeeper_cli_base::error::CliError;
 use sandkeeper_cli_base::parse::{self, ParseError};
 use sandkeeper_vocabulary::labels::{PREVIEW_HOST, PREVIEW_ORIGINS, PUBLIC_PORTS};
+use sandkeeper_vocabulary::ports::ENVD_PORT;
 use sandkeeper_vocabulary::previews::PreviewOptions;
-
-/// Gateways serve commands and files at this port, and never forward it.
-const RESERVED_PORT: u16 = 49_983;
 
 /// Each flag, and the label that it sets.
 const FLAGS: [(&str, &str); 3] = [
@@ -20,9 +18,7 @@ const FLAGS: [(&str, &str); 3] = [
 /// Parses a port that may be public.
 pub fn public_port(text: &str) -> Result<u16, ParseError> {
     match parse::tcp_port(text)? {
-        RESERVED_PORT => {
-            Err(format!("port {RESERVED_PORT} is reserved for E2B's SDKs, and cannot be public").into())
-        }
+        ENVD_PORT => Err(format!("port {ENVD_PORT} is reserved for E2B's SDKs, and cannot be public").into()),
         port => Ok(port),
     }
 }

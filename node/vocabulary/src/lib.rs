@@ -5,7 +5,9 @@
 //! machine can use it.
 
 pub mod capabilities;
+pub mod fields;
 pub mod labels;
 pub mod nanos;
+pub mod ports;
 pub mod previews;
 pub mod tokens;

@@ -30,7 +30,7 @@ pub(super) struct LayerMarks {
 
 impl LayerMarks {
     pub(super) fn from_sandbox(sandbox: &Sandbox) -> Self {
-        let readable = sandbox.readable_layer().map(|(agent, _)| agent.clone());
+        let readable = sandbox.readable_layer().map(|layer| layer.agent.clone());
         let uncopied = readable.clone().filter(|_| sandbox.has_uncopied_layer());
         Self { readable, uncopied }
     }
@@ -73,6 +73,16 @@ impl PartialEq for LayerVersion {
     }
 }
 
+/// A writable layer that an agent can read.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct ReadableLayer<'a> {
+    /// The agent that has it.
+    pub agent: &'a AgentId,
+    /// The generation that created it.
+    pub generation: Generation,
+}
+
 impl Sandbox {
     /// Whether it is a container that has its files outside volumes only on its agent.
     fn has_root_on_agent(&self) -> bool {
@@ -83,16 +93,16 @@ impl Sandbox {
             && RootFiles::from_spec(spec) == RootFiles::Agent
     }
 
-    /// The agent and the generation of its kept layer, or else of the layer that its exit has left.
-    pub fn readable_layer(&self) -> Option<(&AgentId, Generation)> {
+    /// Its kept layer, or else the layer that its exit has left.
+    pub fn readable_layer(&self) -> Option<ReadableLayer<'_>> {
         let status = &self.status;
         match (status.phase, &self.spec.template.layer) {
             (Phase::Terminating, _) => None,
-            (_, Some(layer)) => Some((&layer.agent, layer.generation)),
-            (Phase::Failed, None) if self.has_started() && self.has_root_on_agent() => Some((
-                status.agent.as_ref().filter(|_| !self.spec.template.has_lost_files())?,
-                status.generation,
-            )),
+            (_, Some(layer)) => Some(ReadableLayer { agent: &layer.agent, generation: layer.generation }),
+            (Phase::Failed, None) if self.has_started() && self.has_root_on_agent() => Some(ReadableLayer {
+                agent: status.agent.as_ref().filter(|_| !self.spec.template.has_lost_files())?,
+                generation: status.generation,
+            }),
             _ => None,
         }
     }

@@ -48,7 +48,7 @@ pub use fleet::mass_loss::TOGETHER_NANOS;
 pub use fleet::pool_demand::PoolDemand;
 use imbl::{OrdMap, OrdSet};
 pub use jobs::{Job, JobGroup, JobProgress, JobQueue};
-pub use layers::LayerVersion;
+pub use layers::{LayerVersion, ReadableLayer};
 pub use listing::{Facet, Listing, Search, StartOrder, StartPosition};
 pub use requests::record::{BatchSandbox, RememberedBatch, RequestKey, RequestRecord, RequestResult};
 pub(crate) use requests::stream::Stream;

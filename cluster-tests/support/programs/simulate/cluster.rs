@@ -13,7 +13,7 @@ use cluster_tests::chaos::workload::{DOOMED, PAIR, QUIET, REAL, ROOMY, TIGHT};
 use cluster_tests::liveness_log::Life;
 use futures::FutureExt as _;
 use rand::random_range;
-use sandkeeper_agent_runtimes::config::StoreAccess;
+use sandkeeper_agent_settings::StoreAccess;
 use sandkeeper_client::Client;
 use sandkeeper_control::config::{Config, DEFAULT_API_PORT, DEFAULT_PEER_PORT};
 use tokio::time::{sleep, timeout};

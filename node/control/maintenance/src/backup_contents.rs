@@ -72,11 +72,6 @@ pub struct RestoredNode {
     pub contents: Contents,
 }
 
-/// [`restored_node`] as a pair.
-pub fn examine_restored(data_dir: &Path) -> Result<Option<(String, Contents)>, BackupError> {
-    Ok(restored_node(data_dir)?.map(|node| (node.name, node.contents)))
-}
-
 /// Reads a restored data directory. None if it is any other one, or if its node has written a snapshot since. Blocks.
 ///
 /// # Errors

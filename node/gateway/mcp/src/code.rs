@@ -9,6 +9,7 @@ use rmcp::model::CallToolResult;
 use rmcp::serde_json::json;
 use rmcp::{schemars, tool, tool_router};
 use sandkeeper_client::{CellReport, PortReader, Reason};
+use sandkeeper_vocabulary::ports::INTERPRETER_PORT;
 use serde::Deserialize;
 
 use crate::cell::{Outcome, Response};
@@ -16,7 +17,6 @@ use crate::commands::{DEFAULT_TIMEOUT_SECONDS, MAX_TIMEOUT_SECONDS};
 use crate::error::ToolError;
 use crate::scope::Scope;
 
-const INTERPRETER_PORT: u16 = 49_999;
 /// How long the result of a cell may take to reach the sandbox's activity.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
 const NO_INTERPRETER: &str = "The sandbox has no code interpreter. Create one from the template `code-interpreter-v1`, \

@@ -8,6 +8,7 @@ use std::time::Duration;
 use axum::http::StatusCode;
 use sandkeeper_client::{Client, Reason, v1};
 use sandkeeper_transport::shares::Claim;
+use sandkeeper_vocabulary::ports::INTERPRETER_PORT;
 use sandkeeper_vocabulary::previews::{EXPOSING_LABELS, PreviewOptions};
 use url::Origin;
 
@@ -18,7 +19,7 @@ use crate::cache::Cache;
 use crate::error::ApiError;
 use crate::gateway::Gateway;
 use crate::request::auth::{Caller, verify_issued};
-use crate::request::host::{Addressed, INTERPRETER_PORT};
+use crate::request::host::Addressed;
 use crate::telemetry::audit;
 use crate::tokens::signing::{Issuer, Purpose};
 

@@ -20,6 +20,7 @@ use axum::http::{HeaderValue, Method, StatusCode, Uri};
 use axum::response::{IntoResponse, Response};
 use hyper::body::Incoming;
 use sandkeeper_client::Reason;
+use sandkeeper_vocabulary::ports::INTERPRETER_PORT;
 
 pub(crate) use self::access::allows_public_traffic;
 use self::access::{Gatekeeper, Permit};
@@ -36,7 +37,7 @@ use crate::config::Config;
 use crate::error::ApiError;
 use crate::gateway::Gateway;
 use crate::request::extract::read_body_within;
-use crate::request::host::{Addressed, INTERPRETER_PORT};
+use crate::request::host::Addressed;
 use crate::transfer::UNBUFFERED;
 
 /// A form that is posted here opens a preview as its link does, without a token in any URL.

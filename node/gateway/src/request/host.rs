@@ -2,14 +2,11 @@
 
 use axum::http::header::HOST;
 use axum::http::{HeaderMap, Uri};
+use sandkeeper_vocabulary::ports::ENVD_PORT;
 
 use crate::error::ApiError;
 use crate::request::auth::header;
 
-/// The port at which E2B's SDKs expect commands and files. The gateway serves it, and never forwards it.
-pub(crate) const ENVD_PORT: u16 = 49_983;
-/// The port at which E2B's SDKs expect the code interpreter.
-pub(crate) const INTERPRETER_PORT: u16 = 49_999;
 pub(crate) const SANDBOX_ID_HEADER: &str = "e2b-sandbox-id";
 pub(crate) const SANDBOX_PORT_HEADER: &str = "e2b-sandbox-port";
 

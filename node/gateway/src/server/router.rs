@@ -14,6 +14,7 @@ use axum::routing::get;
 use http_body_util::BodyExt;
 use sandkeeper_client::Reason;
 use sandkeeper_telemetry::trace;
+use sandkeeper_vocabulary::ports::ENVD_PORT;
 use tower::ServiceExt;
 
 use super::unread_body::close_unless_read;
@@ -21,7 +22,7 @@ use crate::admission::Admission;
 use crate::error::ApiError;
 use crate::gateway::Gateway;
 use crate::preview::Previews;
-use crate::request::host::{Addressed, ENVD_PORT};
+use crate::request::host::Addressed;
 use crate::telemetry::audit::{SandboxPort, Source};
 use crate::telemetry::metrics::Route;
 use crate::{console, e2b, judge, judge0, registry, rest, sandbox_fusion};

@@ -4,8 +4,6 @@ use sandkeeper_async::try_blocking;
 
 use crate::error::CliError;
 
-pub use self::blocking_or_fail as blocking;
-
 /// Runs `work` on the blocking thread pool. Its error or its panic fails the command.
 pub async fn blocking_or_fail<T: Send + 'static>(
     work: impl FnOnce() -> anyhow::Result<T> + Send + 'static,

@@ -2,15 +2,14 @@
 
 use std::collections::BTreeMap;
 use std::fs::{self, DirBuilder, File, TryLockError};
-use std::io::Write as _;
 use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, fchown};
 use std::path::{self, Path, PathBuf};
 use std::time::{Duration, Instant};
 use std::{env, thread};
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
+use sandkeeper_system::Replacement;
 use serde::{Deserialize, Serialize};
-use tempfile::NamedTempFile;
 
 use crate::{output, suggest, text_file};
 
@@ -70,10 +69,10 @@ impl Contexts {
         let failed = || format!("cannot write {}", path.display());
         // A symbolic link stays, and its target is replaced.
         let target = fs::canonicalize(&path).or_else(|_| path::absolute(&path)).with_context(failed)?;
-        let directory = lock_directory(&target).with_context(failed)?;
+        let _lock = lock_directory(&target).with_context(failed)?;
         let mut contexts = Self::read(&target)?;
         let result = change(&mut contexts)?;
-        contexts.write(&target).and_then(|()| Ok(directory.sync_all()?)).with_context(failed)?;
+        contexts.write(&target).with_context(failed)?;
         Ok(result)
     }
 
@@ -116,15 +115,11 @@ impl Contexts {
             text.len() as u64 <= MAX_FILE,
             "it would exceed 1 MiB; remove a context, or use a smaller CA file"
         );
-        // Only its owner can read a temporary file.
-        let mut replacement = NamedTempFile::new_in(path.parent().context("it has no directory")?)?;
+        let replacement = Replacement::begin(path)?;
         if let Ok(old) = path.metadata() {
-            fchown(&replacement, Some(old.uid()), None).context("cannot keep its owner")?;
+            fchown(replacement.file(), Some(old.uid()), None).context("cannot keep its owner")?;
         }
-        replacement.write_all(text.as_bytes())?;
-        replacement.as_file().sync_all()?;
-        replacement.persist(path)?;
-        Ok(())
+        Ok(replacement.commit(text.as_bytes())?)
     }
 }
 

@@ -10,8 +10,6 @@ use sandkeeper_vocabulary::nanos::{MILLISECOND, MINUTE, SECOND};
 /// The placeholder for an empty table cell.
 pub const NONE: &str = "-";
 
-pub use sandkeeper_system::unix_time::now_nanos;
-
 /// A duration in at most two units, as `kubectl` writes ages: `850ms`, `12s`, `3m12s`, `2h5m`, `3d4h`.
 pub fn duration(duration: Duration) -> String {
     let seconds = duration.as_secs();

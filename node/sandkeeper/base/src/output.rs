@@ -244,12 +244,6 @@ pub struct Step {
     pub bytes: ByteCount,
 }
 
-impl From<(String, (u64, u64))> for Step {
-    fn from((what, (done, total)): (String, (u64, u64))) -> Self {
-        Self { what, bytes: ByteCount { done, total } }
-    }
-}
-
 /// Runs `work`, and reports `what` on standard error if it is slow.
 pub async fn with_progress<T>(what: &str, work: impl Future<Output = T>) -> T {
     with_bar(what, ByteCount::default, Box::pin(work)).await
@@ -261,7 +255,7 @@ pub async fn with_bar<T>(what: &str, bytes: impl Fn() -> ByteCount, work: impl F
 }
 
 /// Like [`with_bar`], for work with several steps. `step` returns the current step and its bytes.
-pub async fn with_steps<T, S: Into<Step>>(step: impl Fn() -> S, work: impl Future<Output = T>) -> T {
+pub async fn with_steps<T>(step: impl Fn() -> Step, work: impl Future<Output = T>) -> T {
     tokio::pin!(work);
     tokio::select! {
         done = &mut work => return done,
@@ -275,7 +269,7 @@ pub async fn with_steps<T, S: Into<Step>>(step: impl Fn() -> S, work: impl Futur
                 bar.iter().for_each(ProgressBar::finish_and_clear);
                 return done;
             }
-            _ = ticks.tick() => show_step(bar.as_ref(), step().into()),
+            _ = ticks.tick() => show_step(bar.as_ref(), step()),
         }
     }
 }

@@ -15,8 +15,8 @@ use sandkeeper_agent::images::{
 };
 use sandkeeper_cli_base::context::Globals;
 use sandkeeper_cli_base::error::CliError;
-use sandkeeper_cli_base::output::{self, Output, with_steps};
-use sandkeeper_cli_base::parse::{self, Entry};
+use sandkeeper_cli_base::output::{self, ByteCount, Output, Step, with_steps};
+use sandkeeper_cli_base::parse::{self, Entry, ParseError};
 use sandkeeper_cli_base::{human, text_file};
 use serde::Serialize;
 
@@ -173,8 +173,8 @@ pub struct RegistryArgs {
     pub registry_mirrors: Vec<Entry<Mirror>>,
 }
 
-fn mirror(text: &str) -> Result<Mirror, String> {
-    text.parse::<Mirror>().map_err(|error| error.to_string())
+fn mirror(text: &str) -> Result<Mirror, ParseError> {
+    text.parse::<Mirror>().map_err(ParseError::new)
 }
 
 /// Parses `--registry-mirror`. Unlike clap's own errors, its errors do not repeat the value, which may have a password.
@@ -360,14 +360,16 @@ async fn import(
 }
 
 /// The current step and its progress.
-fn step(what: &str, fetching: &str, progress: &Progress) -> impl Fn() -> (String, (u64, u64)) + use<> {
+fn step(what: &str, fetching: &str, progress: &Progress) -> impl Fn() -> Step + use<> {
     let fetching = format!("{fetching} {what}");
     let unpacking = format!("unpacking {what}");
     let stage = progress.subscribe();
     move || match *stage.borrow() {
-        Stage::Resolving => (fetching.clone(), (0, 0)),
-        Stage::Fetching { done, total } => (fetching.clone(), (done, total)),
-        Stage::Unpacking { done, layers } => (format!("{unpacking}, layer {} of {layers}", done + 1), (0, 0)),
+        Stage::Resolving => Step { what: fetching.clone(), bytes: ByteCount::default() },
+        Stage::Fetching { done, total } => Step { what: fetching.clone(), bytes: ByteCount { done, total } },
+        Stage::Unpacking { done, layers } => {
+            Step { what: format!("{unpacking}, layer {} of {layers}", done + 1), bytes: ByteCount::default() }
+        }
     }
 }
 

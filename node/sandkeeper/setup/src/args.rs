@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use clap::{ArgGroup, Args, ValueEnum};
-use sandkeeper_cli_base::parse;
+use sandkeeper_cli_base::parse::{self, ParseError};
 use sandkeeper_daemons::gateway;
 use sandkeeper_daemons::join_token::JoinTokenArgs;
 use sandkeeper_store::StoreUrl;
@@ -198,38 +198,38 @@ pub enum Joiner {
 }
 
 /// The name of a machine.
-pub fn name(text: &str) -> Result<String, String> {
+pub fn name(text: &str) -> Result<String, ParseError> {
     if parse::is_dns_label(text) && text.len() <= MAX_NAME && !text.eq_ignore_ascii_case("localhost") {
         return Ok(text.to_ascii_lowercase());
     }
-    Err(format!("expected a unique name of at most {MAX_NAME} letters, digits and hyphens"))
+    Err(format!("expected a unique name of at most {MAX_NAME} letters, digits and hyphens").into())
 }
 
-fn pool(text: &str) -> Result<String, String> {
+fn pool(text: &str) -> Result<String, ParseError> {
     let is_label = parse::is_dns_label(text);
     is_label
         .then(|| text.to_ascii_lowercase())
-        .ok_or_else(|| "expected at most 63 letters, digits and hyphens".to_owned())
+        .ok_or_else(|| "expected at most 63 letters, digits and hyphens".into())
 }
 
-fn host(text: &str) -> Result<String, String> {
-    if text.parse::<Host>().map_err(|error| error.to_string())?.is_wildcard() {
-        return Err("others cannot connect to a wildcard address".to_owned());
+fn host(text: &str) -> Result<String, ParseError> {
+    if text.parse::<Host>().map_err(ParseError::new)?.is_wildcard() {
+        return Err("others cannot connect to a wildcard address".into());
     }
     Ok(text.trim_matches(['[', ']']).to_owned())
 }
 
-fn domain(text: &str) -> Result<String, String> {
+fn domain(text: &str) -> Result<String, ParseError> {
     let domain = gateway::domain(text)?;
-    if domain.contains(':') { Err("set the port with --gateway-port".to_owned()) } else { Ok(domain) }
+    if domain.contains(':') { Err("set the port with --gateway-port".into()) } else { Ok(domain) }
 }
 
 /// The canonical URL of a store.
-pub fn store(text: &str) -> Result<String, String> {
+pub fn store(text: &str) -> Result<String, ParseError> {
     let url = text.parse::<StoreUrl>().map_err(|error| error.reason().to_owned())?;
     match HIDDEN.iter().find(|hidden| url.as_directory().is_some_and(|dir| dir.starts_with(hidden))) {
         Some(hidden) => {
-            Err(format!("the control node's service cannot see {hidden}; use a directory below /srv"))
+            Err(format!("the control node's service cannot see {hidden}; use a directory below /srv").into())
         }
         None => Ok(url.to_string()),
     }

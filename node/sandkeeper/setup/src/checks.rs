@@ -106,7 +106,7 @@ pub fn agent_settings(choices: &Choices, facts: &Facts) -> Result<(), CliError> 
     }
     let file = tempfile::Builder::new().prefix("agent-config-").tempfile()?;
     fs::write(&file, table.to_string())?;
-    let (args, globals) = settings::arguments(file.path())?;
+    let settings::Arguments { args, globals } = settings::arguments(file.path())?;
     agent::check_settings(args, &globals).map(drop)
 }
 

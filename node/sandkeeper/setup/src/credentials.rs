@@ -15,7 +15,7 @@ use sandkeeper_agent::SYSTEM_BUNDLES;
 use sandkeeper_cli_base::error::CliError;
 use sandkeeper_cli_base::output::{note, warning};
 use sandkeeper_client::{Client, Code, v1, versions};
-use sandkeeper_control::internal::backup_contents::examine_restored;
+use sandkeeper_control::internal::backup_contents::{RestoredNode, restored_node};
 use sandkeeper_enrolment::{Enrolment, EnrolmentError, TokenSource};
 use sandkeeper_pki::{
     Authority, CertificateInfo, Identity, KeyRequest, Kind, Profile, certificates_from_pem, files,
@@ -154,8 +154,8 @@ fn issue_first_node(choices: &Choices, facts: &Facts) -> Result<()> {
     }
     let ca = CaDirectory::open(pki)?;
     let keys = NodeKeys::issue(&ca, choices)?;
-    let restored = if facts.restored.is_some() { examine_restored(Path::new(NODE_DATA))? } else { None };
-    if let Some((_, contents)) = restored {
+    let restored = if facts.restored.is_some() { restored_node(Path::new(NODE_DATA))? } else { None };
+    if let Some(RestoredNode { contents, .. }) = restored {
         files::write(keys.path(), files::SECRETS_KEY, &ca.secrets_keys_for(&contents)?)?;
     } else if facts.has_node_data && !Path::new(NODE_TLS).join(files::SECRETS_KEY).exists() {
         warning(&format!(

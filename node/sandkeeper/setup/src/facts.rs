@@ -7,7 +7,7 @@ use std::path::Path;
 use std::{env, fs};
 
 use anyhow::{Context as _, Result};
-use sandkeeper_control::internal::backup_contents::examine_restored;
+use sandkeeper_control::internal::backup_contents::{RestoredNode, restored_node};
 use sandkeeper_daemons::machine;
 use sandkeeper_pki::files;
 use uuid::Uuid;
@@ -61,17 +61,16 @@ impl Facts {
         let targets = servers.iter().map(String::as_str).chain(ELSEWHERE);
         // Data without a certificate or a record is what `cluster restore` leaves.
         let may_be_restored = is_used(NODE_DATA) && !has_certificate(NODE_TLS) && !Path::new(RECORD).exists();
-        let restored =
-            may_be_restored.then(|| examine_restored(Path::new(NODE_DATA)).ok()).flatten().flatten();
+        let restored = may_be_restored.then(|| restored_node(Path::new(NODE_DATA)).ok()).flatten().flatten();
         Ok(Self {
             has_node_data: is_used(NODE_DATA),
-            restored: restored.filter(|(_, contents)| contents.secured).map(|(name, contents)| {
-                RestoredData {
+            restored: restored.filter(|node| node.contents.secured).map(
+                |RestoredNode { name, contents, .. }| RestoredData {
                     name,
                     is_hardened: contents.protection.hardened == Some(true),
                     volume_store: contents.info.volume_store,
-                }
-            }),
+                },
+            ),
             unique: Uuid::new_v4().simple().to_string()[..8].to_owned(),
             host_name: nix::unistd::gethostname()?.to_string_lossy().into_owned(),
             address: targets

@@ -4,13 +4,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use anyhow::{Context as _, Error, anyhow};
-use sandkeeper_cli_base::blocking::blocking;
+use sandkeeper_cli_base::blocking::blocking_or_fail;
 use sandkeeper_cli_base::error::CliError;
 use sandkeeper_cli_base::human;
 use sandkeeper_cli_base::output::{note, with_progress};
 use sandkeeper_client::v1;
 use sandkeeper_control::recover::{self, Recovery};
 use sandkeeper_control::storage::identity::NodeIdentity;
+use sandkeeper_system::unix_time;
 use tokio_util::sync::CancellationToken;
 
 use crate::choices::Choices;
@@ -99,7 +100,7 @@ pub async fn check(choices: &Choices) -> Result<String, CliError> {
         (Progress::reported_by(running), String::new())
     } else {
         let examine = || Ok(recover::examine(Path::new(NODE_DATA), &CancellationToken::new())?);
-        let found = with_progress("reading this node's data", blocking(examine)).await?;
+        let found = with_progress("reading this node's data", blocking_or_fail(examine)).await?;
         let progress =
             Progress { committed: found.last_index - found.not_known_committed, last: found.last_index };
         (progress, format!("last term {} and ", found.last_term))
@@ -126,18 +127,18 @@ pub async fn check(choices: &Choices) -> Result<String, CliError> {
 pub async fn execute(choices: &mut Choices) -> Result<(), CliError> {
     let data_dir = Path::new(NODE_DATA);
     systemd::stop(Service::SERVER).await?;
-    blocking(|| Ok(recover::resume(data_dir, &CancellationToken::new())?)).await?;
+    blocking_or_fail(|| Ok(recover::resume(data_dir, &CancellationToken::new())?)).await?;
     let current = identity()?.and_then(|identity| identity.cluster_id);
     if !has_begun(choices) {
         if data_dir.join(ORIGINAL).exists() {
             install::set_aside(&data_dir.join(ORIGINAL), &install::new_archive("earlier-recovery")?).await?;
         }
         let prepare = || Ok(Recovery::prepare(data_dir, &CancellationToken::new())?);
-        let recovery = with_progress("verifying this node's data", blocking(prepare)).await?;
+        let recovery = with_progress("verifying this node's data", blocking_or_fail(prepare)).await?;
         choices.recovering = current;
         install::record(choices)?;
-        let commit = || Ok(recovery.commit(human::now_nanos(), &CancellationToken::new())?);
-        let recovered = with_progress("writing the new cluster", blocking(commit)).await?;
+        let commit = || Ok(recovery.commit(unix_time::now_nanos(), &CancellationToken::new())?);
+        let recovered = with_progress("writing the new cluster", blocking_or_fail(commit)).await?;
         note(format!(
             "Recovered revision {} of {}. The original data is in {}.",
             recovered.survivor.revision,

@@ -5,7 +5,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
-use sandkeeper_cli_base::blocking::blocking;
+use sandkeeper_cli_base::blocking::blocking_or_fail;
 use sandkeeper_cli_base::error::CliError;
 use sandkeeper_cli_base::human;
 use sandkeeper_cli_base::output::{self, note, with_progress};
@@ -14,6 +14,7 @@ use sandkeeper_control::backup;
 use sandkeeper_control::internal::backup_contents::{self, Contents};
 use sandkeeper_pki::{CertificateInfo, certificates_from_pem, files, fingerprint};
 use sandkeeper_store::{BackupId, Store, StoreUrl};
+use sandkeeper_system::unix_time;
 use sandkeeper_vocabulary::nanos;
 use tempfile::NamedTempFile;
 use uuid::Uuid;
@@ -269,7 +270,7 @@ impl Prepared {
         output::fields([
             ("backup", self.source.name.clone()),
             ("cluster", info.cluster_id.clone()),
-            ("last change", human::moment_and_age(info.last_event_nanos, human::now_nanos())),
+            ("last change", human::moment_and_age(info.last_event_nanos, unix_time::now_nanos())),
             ("sandboxes", info.sandboxes.to_string()),
             ("agents", info.agents.to_string()),
             ("templates", templates.to_string()),
@@ -301,11 +302,11 @@ impl Prepared {
         }
         let name = choices.name.clone();
         let restore = move || {
-            Ok(backup::restore(&self.source.path, Path::new(NODE_DATA), &name, human::now_nanos())
+            Ok(backup::restore(&self.source.path, Path::new(NODE_DATA), &name, unix_time::now_nanos())
                 .map(|_| self)?)
         };
         note("Restoring the backup");
-        with_progress("restoring", blocking(restore)).await?;
+        with_progress("restoring", blocking_or_fail(restore)).await?;
         choices.restore = choices.restore.take().map(|restore| Restore { is_written: true, ..restore });
         Ok(install::record(choices)?)
     }

@@ -69,7 +69,8 @@ pub async fn test(choices: &Choices) -> Result<()> {
 
 /// None if the agent's settings are incomplete or invalid.
 pub fn installed_settings() -> Option<AgentConfig> {
-    let (args, globals) = settings::arguments(Path::new(Service::AGENT.settings)).ok()?;
+    let settings::Arguments { args, globals } =
+        settings::arguments(Path::new(Service::AGENT.settings)).ok()?;
     agent::check_settings(args, &globals).ok()
 }
 

@@ -12,7 +12,7 @@ use sandkeeper_agent::internal::self_test;
 pub use sandkeeper_agent::internal::self_test::Failure;
 use sandkeeper_agent::{AgentConfig, OciConfig, RuntimeConfig, rootless};
 use sandkeeper_cli_base::error::CliError;
-use sandkeeper_cli_base::parse::{self, Confidential};
+use sandkeeper_cli_base::parse::{self, Confidential, ParseError};
 use sandkeeper_cli_base::{human, output};
 use sandkeeper_daemons::{agent, settings};
 use sandkeeper_store::{Store, StoreUrl};
@@ -52,11 +52,11 @@ pub struct Download {
     trust_ca: Option<PathBuf>,
 }
 
-fn web_url(text: &str) -> Result<String, String> {
+fn web_url(text: &str) -> Result<String, ParseError> {
     if text.starts_with("http://") || text.starts_with("https://") {
         return Ok(text.to_owned());
     }
-    Err("expected a URL that starts with http:// or https://".to_owned())
+    Err("expected a URL that starts with http:// or https://".into())
 }
 
 #[derive(Deserialize, Serialize)]
@@ -132,7 +132,7 @@ pub fn run() -> Result<(), CliError> {
 fn run_container(test: ContainerTest) -> Result<Result<(), Failure>, CliError> {
     let mut config = match &test.settings {
         Some(file) => {
-            let (args, globals) = settings::arguments(file)?;
+            let settings::Arguments { args, globals } = settings::arguments(file)?;
             agent::check_settings(args, &globals)?
         }
         None => AgentConfig::new(String::new(), env::temp_dir(), Vec::new()),

@@ -10,7 +10,7 @@ use sandkeeper_agent::SYSTEM_BUNDLES;
 use sandkeeper_agent::images::Mirror;
 use sandkeeper_cli_base::error::CliError;
 use sandkeeper_cli_base::output::warning;
-use sandkeeper_cli_base::parse::{self, Confidential};
+use sandkeeper_cli_base::parse::{self, Confidential, ParseError};
 use sandkeeper_daemons::agent::{ExtraSettings, authorities};
 use serde::{Deserialize, Serialize};
 
@@ -40,18 +40,18 @@ pub struct SiteArgs {
     agent_config: Option<String>,
 }
 
-fn proxy(text: &str) -> Result<String, String> {
+fn proxy(text: &str) -> Result<String, ParseError> {
     if text.is_empty() {
         return Ok(String::new());
     }
     // This escapes the password, so that an environment file can hold it.
-    text.parse::<sandkeeper_agent::UpstreamProxy>().map(|proxy| proxy.to_url())
+    text.parse::<sandkeeper_agent::UpstreamProxy>().map(|proxy| proxy.to_url()).map_err(ParseError::new)
 }
 
-fn mirror(text: &str) -> Result<String, String> {
+fn mirror(text: &str) -> Result<String, ParseError> {
     let text = text.trim();
     if !text.is_empty() {
-        text.parse::<Mirror>().map_err(|error| error.to_string())?;
+        text.parse::<Mirror>().map_err(ParseError::new)?;
     }
     Ok(text.to_owned())
 }

@@ -7,6 +7,7 @@ use crate::context::DecisionContext;
 use crate::draft::{Cause, Draft};
 use crate::event::EventKind;
 use crate::spec::FailurePolicy;
+use crate::state::ReadableLayer;
 use crate::state::{Phase, RootFiles, Sandbox};
 use crate::status::cause::{CauseKind, Reason};
 use crate::values::ids::AgentId;
@@ -80,7 +81,8 @@ impl Draft {
         let is_start = sandbox.holder() == Some(&report.agent)
             && generation == status.generation
             && (status.phase == Phase::Allocated || status.is_lost_while_starting());
-        let is_copy = status.held.is_empty() && sandbox.readable_layer() == Some((&report.agent, generation));
+        let is_copy = status.held.is_empty()
+            && sandbox.readable_layer() == Some(ReadableLayer { agent: &report.agent, generation });
         if is_start {
             self.push_sandbox(cause, sandbox, EventKind::AllocationReleased { generation }, why);
         }

@@ -21,13 +21,13 @@ use cluster_tests::chaos::oracle::Oracle;
 use cluster_tests::liveness_log::Life;
 use parking_lot::Mutex;
 use sandkeeper_agent_core::agent::{drive, open_ledger};
-use sandkeeper_agent_core::control_nodes::ControlNodes;
+use sandkeeper_agent_core::control_nodes::{ControlNodes, Started};
 use sandkeeper_agent_core::error::AgentError;
 use sandkeeper_agent_core::essential::supervise;
-use sandkeeper_agent_runtimes::config::{
+use sandkeeper_agent_runtimes::runtime::SandboxVolumes;
+use sandkeeper_agent_settings::{
     AgentConfig, Capacity, OnPressure, RuntimeConfig, SimulatedConfig, StoreAccess,
 };
-use sandkeeper_agent_runtimes::runtime::SandboxVolumes;
 use sandkeeper_volumes::Volumes;
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
@@ -124,12 +124,14 @@ impl Host {
         let (exits, exited) = mpsc::channel(EXITS);
         let volumes = if self.has_volumes {
             let kernel = Arc::clone(&self.machine.kernel);
-            SandboxVolumes::of(Volumes::modelled(config.data_dir.join("volumes"), kernel).await)
+            SandboxVolumes::new(Volumes::modelled(config.data_dir.join("volumes"), kernel).await)
         } else {
             SandboxVolumes::unavailable("this simulated agent has none".to_owned())
         };
         let runtime = ModelRuntime::open(&config, self.starts, self.machine, self.records, volumes, exits)?;
-        let Some((nodes, mut tasks)) = Box::pin(ControlNodes::start(&config, &stop)).await? else {
+        let Some(Started { control_nodes: nodes, mut tasks }) =
+            Box::pin(ControlNodes::start(&config, &stop)).await?
+        else {
             return Ok(());
         };
         let agent = drive(config, ledger, Arc::new(runtime), exited, nodes, stop.child_token());

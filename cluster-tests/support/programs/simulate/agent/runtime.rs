@@ -10,16 +10,17 @@ use async_trait::async_trait;
 use parking_lot::Mutex;
 use rand::RngExt;
 use sandkeeper_agent_base::boottime::BootTime;
+use sandkeeper_agent_base::errors::SpecRefusal;
 use sandkeeper_agent_base::files::{self, FileFault};
 use sandkeeper_agent_base::lease::{LeaseFlusher, LeaseTerms};
 use sandkeeper_agent_base::spec::SandboxSpec;
 use sandkeeper_agent_base::table::{Order, Phase};
 use sandkeeper_agent_jobs::run_recorded;
-use sandkeeper_agent_runtimes::config::{AgentConfig, SimulatedConfig};
 use sandkeeper_agent_runtimes::runtime::{
-    CreateError, Exited, Guards, Lifecycle, Measurement, Recovered, Resources, RuntimeFault, SandboxVolumes,
-    Suspension, Tasks,
+    CreateError, Exited, Guards, JobError, Lifecycle, LogError, Measurement, Recovered, Resources,
+    RuntimeFault, SandboxVolumes, Suspension, Tasks,
 };
+use sandkeeper_agent_settings::{AgentConfig, SimulatedConfig};
 use sandkeeper_agent_shim::{Instructions, SandboxDir, VERSION};
 use sandkeeper_failpoints::{Mark, mark};
 use sandkeeper_proto::v1::{JobResult, JobTask};
@@ -202,7 +203,7 @@ impl Resources for ModelRuntime {
 
 #[async_trait]
 impl Lifecycle for ModelRuntime {
-    fn admit(&self, _spec: &SandboxSpec) -> Result<(), String> {
+    fn admit(&self, _spec: &SandboxSpec) -> Result<(), SpecRefusal> {
         Ok(())
     }
 
@@ -295,11 +296,11 @@ impl Suspension for ModelRuntime {
 
 #[async_trait]
 impl Tasks for ModelRuntime {
-    fn log(&self, _sandbox_id: &str) -> Result<PathBuf, String> {
-        Err("the simulator keeps no logs".to_owned())
+    fn log(&self, _sandbox_id: &str) -> Result<PathBuf, LogError> {
+        Err("the simulator keeps no logs".into())
     }
 
-    async fn run_job(&self, sandbox_id: &str, task: &JobTask, lock: File) -> Result<JobResult, String> {
+    async fn run_job(&self, sandbox_id: &str, task: &JobTask, lock: File) -> Result<JobResult, JobError> {
         let shim = Arc::clone(&self.handle(sandbox_id).ok_or("the sandbox is not running")?.shim);
         let (task, (respond, response)) = (task.clone(), oneshot::channel());
         self.machine.spawn(Box::pin(async move {

@@ -10,7 +10,7 @@ use nix::sys::signal::Signal;
 use sandkeeper_agent_base::boottime::BootTime;
 use sandkeeper_agent_base::ended::Ended;
 use sandkeeper_agent_base::spec::SandboxSpec;
-use sandkeeper_agent_runtimes::runtime::describe_exit;
+use sandkeeper_agent_runtimes::runtime::{JobError, describe_exit};
 use sandkeeper_agent_shim::{ExitRecord, Instructions, Outcome, SandboxDir, Watch};
 use sandkeeper_failpoints::{Mark, mark};
 use sandkeeper_proto::v1::{JobResult, JobStatus, JobTask};
@@ -137,13 +137,13 @@ impl Shim {
     }
 
     /// Runs the command of a job, and panics if the sandbox has run one before.
-    pub(super) async fn run_job(&self, task: &JobTask) -> Result<JobResult, String> {
+    pub(super) async fn run_job(&self, task: &JobTask) -> Result<JobResult, JobError> {
         assert!(self.job_started.set(()).is_ok(), "the job of {} was started twice", self.spec.sandbox_id);
         let (script, began) = (Script::parse(&task.command), Instant::now());
         let limit = task.time_limit.and_then(|limit| Duration::try_from(limit).ok()).unwrap_or_default();
         let (status, exit_code, signal) = tokio::select! {
             biased;
-            () = self.gone.cancelled() => return Err("the sandbox ended before the job did".to_owned()),
+            () = self.gone.cancelled() => return Err("the sandbox ended before the job did".into()),
             code = self.execute(&script) => (JobStatus::Exited, code, None),
             () = sleep(limit) => (JobStatus::TimeLimit, 128 + Signal::SIGKILL as i32, Some(Signal::SIGKILL as i32)),
         };

@@ -8,10 +8,10 @@ use std::os::fd::{AsRawFd as _, RawFd};
 use rustix::event::{PollFd, PollFlags};
 use rustix::io::Errno;
 use rustix::net::{SendFlags, send};
+use sandkeeper_vocabulary::ports::ENVD_PORT;
 
 use crate::config::Config;
 
-const PORT: u16 = 49_983;
 /// One more connection closes the oldest.
 const MAX_CONNECTIONS: usize = 32;
 /// A longer request is disconnected.
@@ -63,7 +63,7 @@ impl Variables {
         if switch == Switch::Off || !config.own_network {
             self.listener = None;
         } else if self.listener.is_none() {
-            let bound = TcpListener::bind((Ipv4Addr::LOCALHOST, PORT)).ok();
+            let bound = TcpListener::bind((Ipv4Addr::LOCALHOST, ENVD_PORT)).ok();
             self.listener = bound.filter(|listener| listener.set_nonblocking(true).is_ok());
         }
     }

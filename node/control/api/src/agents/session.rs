@@ -85,7 +85,7 @@ pub(super) async fn run(session: Arc<Session>, mut inbound: Streaming<v1::AgentM
             }
             marked = session.dirty.take() => {
                 if let Some(worker) = leading.refresh_worker(&session, &gate) {
-                    worker.look_at(marked, &gate.replica);
+                    worker.reconcile_marked(marked, &gate.replica);
                 }
             }
             permit = session.outbox.reserve(), if waits_for_outbox => {
@@ -94,7 +94,7 @@ pub(super) async fn run(session: Arc<Session>, mut inbound: Streaming<v1::AgentM
                 }
                 drop(permit);
                 if let Some(worker) = leading.refresh_worker(&session, &gate) {
-                    worker.go_on(&gate.replica);
+                    worker.resume_sending(&gate.replica);
                 }
             }
             verdict = leading.next_finished(&gate) => {
@@ -119,7 +119,7 @@ pub(super) async fn run(session: Arc<Session>, mut inbound: Streaming<v1::AgentM
                 gate.knowledge.set_late(&session.spec.agent_id, reporter(&session), is_late);
             }
             if let Some(worker) = leading.refresh_worker(&session, &gate) {
-                worker.look_after(&gate.replica);
+                worker.maintain(&gate.replica);
             }
             let agents = gate.sessions.count();
             let pace = pace::pace(agents, gate.lost_after);
@@ -204,7 +204,7 @@ impl Leading {
         }
         self.worker = term.map(|LeaderTerm { term }| {
             let mut worker = Worker::new(term, Arc::clone(session), gate.worker_context(term), self.sequence);
-            worker.look_after(&gate.replica);
+            worker.maintain(&gate.replica);
             worker
         });
     }

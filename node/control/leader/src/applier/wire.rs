@@ -69,7 +69,7 @@ pub(super) fn create_command(
         idle_timeout_millis: idle_timeout_millis(sandbox),
         restore,
         cluster_image: spec.template.root_image().map(cluster_image).map(Box::new),
-        build: spec.template.build.is_some(),
+        build: spec.template.is_build(),
         layer_generation: layer_generation(sandbox),
         image_mounts: (spec.template.options().image_mounts().iter())
             .map(|mount| v1::ImageMount {

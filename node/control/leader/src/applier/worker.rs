@@ -272,7 +272,7 @@ impl Worker {
     }
 
     /// Reconciles as many waiting sandboxes as the outbox has capacity for.
-    pub fn go_on(&mut self, replica: &Replica) {
+    pub fn resume_sending(&mut self, replica: &Replica) {
         if self.plan_waits_for_outbox() {
             self.sync_volumes_now(replica);
         }
@@ -289,7 +289,7 @@ impl Worker {
 
     /// Ensures that this incarnation is registered and that this term has an inventory. Called on each heartbeat, when
     /// one is late, and when the agent's record may have changed.
-    pub fn look_after(&mut self, replica: &Replica) {
+    pub fn maintain(&mut self, replica: &Replica) {
         let may_be_late =
             self.retries.len() + self.orphans.len() + self.undecided.len() + self.unconfirmed.len();
         let may_ask = self.asked.is_none() && matches!(self.turn, Turn::Has { .. });
@@ -355,7 +355,7 @@ impl Worker {
     }
 
     /// Reconciles the marked items.
-    pub fn look_at(&mut self, marked: Marked, replica: &Replica) {
+    pub fn reconcile_marked(&mut self, marked: Marked, replica: &Replica) {
         if self.view.is_none() {
             return self.note_early_marks(marked, replica);
         }
@@ -391,7 +391,7 @@ impl Worker {
         if let Some(expectation) = &mut self.expectation {
             expectation.mark(marked);
         }
-        self.look_after(replica);
+        self.maintain(replica);
     }
 
     fn reconcile_all(&mut self, state: &State) {

@@ -4,6 +4,7 @@
 
 use axum::http::StatusCode;
 use sandkeeper_client::v1;
+use sandkeeper_vocabulary::fields::if_set;
 use serde::{Deserialize, Serialize};
 
 use crate::error::ApiError;
@@ -236,11 +237,6 @@ impl Unset {
             ttl_seconds: self.value(&format!("{group}.ttl_seconds"), change.ttl),
         })
     }
-}
-
-/// Leaves out an empty message, so that a request without it also works with an older cluster.
-fn if_set<M: Default + PartialEq>(message: M) -> Option<M> {
-    (message != M::default()).then_some(message)
 }
 
 /// Change a quota

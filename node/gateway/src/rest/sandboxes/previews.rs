@@ -4,13 +4,14 @@ use std::collections::BTreeMap;
 
 use axum::extract::State;
 use sandkeeper_client::v1;
+use sandkeeper_vocabulary::ports::ENVD_PORT;
 use serde::{Deserialize, Serialize};
 
 use crate::error::ApiError;
 use crate::gateway::Gateway;
 use crate::preview;
 use crate::request::extract::{Json, Path};
-use crate::request::host::{ENVD_PORT, SANDBOX_ID_HEADER, SANDBOX_PORT_HEADER};
+use crate::request::host::{SANDBOX_ID_HEADER, SANDBOX_PORT_HEADER};
 use crate::rest::call::Call;
 #[cfg(test)]
 use crate::rest::call::Namespace;

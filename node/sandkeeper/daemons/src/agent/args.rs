@@ -11,7 +11,7 @@ use clap::{Args, Subcommand, ValueEnum};
 use ipnet::Ipv4Net;
 use sandkeeper_agent::config::{AcceleratorChoice, CpuLevel, OnPressure, Reserve, StoreAccess};
 use sandkeeper_agent::{HostDir, QemuConfig, UpstreamProxy};
-use sandkeeper_cli_base::parse::{self, Confidential, Entry};
+use sandkeeper_cli_base::parse::{self, Confidential, Entry, ParseError};
 
 use crate::image::{self, RegistryArgs};
 use crate::join_token::JoinTokenArgs;
@@ -355,7 +355,9 @@ impl AgentArgs {
         file.list(servers, "servers", parse::any);
         file.value(&mut self.listen_http, "listen_http", parse::listen_address);
         file.value(&mut self.runtime, "runtime", parse::choice);
-        file.value(&mut self.containerd_address, "containerd_address", |text| Ok::<_, String>(text.into()));
+        file.value(&mut self.containerd_address, "containerd_address", |text| {
+            parse::any(text).map(PathBuf::from)
+        });
         file.pairs(&mut self.runtime_classes, "runtime_classes", "runtime_class");
         file.boolean(&mut self.host_programs, "host_programs");
         file.boolean(&mut self.userns, "userns");
@@ -399,56 +401,54 @@ impl AgentArgs {
 }
 
 /// The two sides of a `--host-dir`. The path is made absolute.
-pub fn host_dir(text: &str) -> Result<(String, String), String> {
+pub fn host_dir(text: &str) -> Result<(String, String), ParseError> {
     let (name, rest) = parse::pair(text).map_err(|_| format!("`{text}` is not {}", HostDir::SYNTAX))?;
     let written = HostDir::parse(&name, &rest, false)?.path;
     let options = &rest[written.as_os_str().len()..];
     // Not every shell expands a tilde after an equals sign.
     let in_home =
         written.strip_prefix("~").ok().zip(std::env::home_dir()).map(|(below, home)| home.join(below));
-    let path = std::path::absolute(in_home.unwrap_or(written)).map_err(|error| error.to_string())?;
+    let path = std::path::absolute(in_home.unwrap_or(written)).map_err(ParseError::new)?;
     Ok((name, format!("{}{options}", path.display())))
 }
 
-fn reserve(text: &str) -> Result<Reserve, String> {
-    let Some(percent) = text.trim().strip_suffix('%') else { return Ok(Reserve::Bytes(parse::size(text)?)) };
+fn reserve(text: &str) -> Result<Reserve, ParseError> {
+    let Some(percent) = text.trim().strip_suffix('%') else { return parse::size(text).map(Reserve::Bytes) };
     let percent = percent.parse().ok().filter(|percent| *percent < 100);
-    percent
-        .map(Reserve::Percent)
-        .ok_or_else(|| "expected a whole percentage below 100, such as 20%".to_owned())
+    percent.map(Reserve::Percent).ok_or_else(|| "expected a whole percentage below 100, such as 20%".into())
 }
 
-fn on_pressure(text: &str) -> Result<OnPressure, String> {
+fn on_pressure(text: &str) -> Result<OnPressure, ParseError> {
     match text {
         "evict" => Ok(OnPressure::Evict),
         "report" => Ok(OnPressure::Report),
         "ignore" => Ok(OnPressure::Ignore),
-        _ => Err("expected evict, report or ignore".to_owned()),
+        _ => Err("expected evict, report or ignore".into()),
     }
 }
 
-fn store_access(text: &str) -> Result<StoreAccess, String> {
+fn store_access(text: &str) -> Result<StoreAccess, ParseError> {
     match text {
         "direct" => Ok(StoreAccess::Direct),
         "relay" => Ok(StoreAccess::Relay),
-        _ => Err("expected direct or relay".to_owned()),
+        _ => Err("expected direct or relay".into()),
     }
 }
 
-fn ipv4_address(text: &str) -> Result<Ipv4Addr, String> {
-    Ok(parse::typed(text, "an IPv4 address without a port, such as 9.9.9.9")?)
+fn ipv4_address(text: &str) -> Result<Ipv4Addr, ParseError> {
+    parse::typed(text, "an IPv4 address without a port, such as 9.9.9.9")
 }
 
-fn ip_address(text: &str) -> Result<IpAddr, String> {
-    Ok(parse::typed(text, "an IP address without a port, such as 127.0.0.1")?)
+fn ip_address(text: &str) -> Result<IpAddr, ParseError> {
+    parse::typed(text, "an IP address without a port, such as 127.0.0.1")
 }
 
 /// An IPv4 network in CIDR notation.
-pub fn subnet(text: &str) -> Result<Ipv4Net, String> {
-    Ok(parse::typed(text, "an IPv4 subnet, such as 10.1.2.0/24, or 10.1.2.3/32 for one host")?)
+pub fn subnet(text: &str) -> Result<Ipv4Net, ParseError> {
+    parse::typed(text, "an IPv4 subnet, such as 10.1.2.0/24, or 10.1.2.3/32 for one host")
 }
 
 /// The URL of an upstream proxy. Returns it with its password, which no error contains.
-pub fn proxy(text: &str) -> Result<String, String> {
-    text.parse::<UpstreamProxy>().map(|_| text.to_owned())
+pub fn proxy(text: &str) -> Result<String, ParseError> {
+    text.parse::<UpstreamProxy>().map(|_| text.to_owned()).map_err(ParseError::new)
 }

@@ -33,7 +33,7 @@ impl ExtraSettings {
             return Err(CliError::Usage("--agent-config needs a regular file".to_owned()));
         }
         let path = std::path::absolute(path)?;
-        let (mut args, _) = settings::arguments::<AgentArgs>(&path)?;
+        let mut args = settings::arguments::<AgentArgs>(&path)?.args;
         let origins = settings::read(Some(&path), |file| args.fill_from(&mut Vec::new(), file))?;
         // The parser's error would quote the line, which may have a password.
         let written = text_file::read(&path, settings::MAX_BYTES)?.parse::<Table>();

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::Args;
-use sandkeeper_cli_base::parse;
+use sandkeeper_cli_base::parse::{self, ParseError};
 
 use super::judge0::Judge0Args;
 use super::ssh::{SshArgs, pool_size};
@@ -146,37 +146,37 @@ pub(super) enum DnsListen {
     At(SocketAddr),
 }
 
-fn queue_timeout(text: &str) -> Result<Duration, String> {
+fn queue_timeout(text: &str) -> Result<Duration, ParseError> {
     let timeout = parse::duration(text)?;
     if timeout > Duration::from_hours(1) {
-        Err(format!("`{text}` is too long; use at most 1h"))
+        Err(format!("`{text}` is too long; use at most 1h").into())
     } else {
         Ok(timeout)
     }
 }
 
-fn dns_listen(text: &str) -> Result<DnsListen, String> {
-    if text == "off" { Ok(DnsListen::Off) } else { Ok(DnsListen::At(parse::listen_address(text)?)) }
+fn dns_listen(text: &str) -> Result<DnsListen, ParseError> {
+    if text == "off" { Ok(DnsListen::Off) } else { parse::listen_address(text).map(DnsListen::At) }
 }
 
-fn connections(text: &str) -> Result<NonZeroU16, String> {
-    Ok(parse::typed(text, "a number from 1 to 65535")?)
+fn connections(text: &str) -> Result<NonZeroU16, ParseError> {
+    parse::typed(text, "a number from 1 to 65535")
 }
 
 /// A namespace's share must hold the largest body.
-fn body_memory(text: &str) -> Result<NonZeroU64, String> {
+fn body_memory(text: &str) -> Result<NonZeroU64, ParseError> {
     NonZeroU64::new(parse::size(text)?)
         .filter(|bytes| (8 << 20..=1 << 40).contains(&bytes.get()))
-        .ok_or_else(|| "must be from 8MiB to 1TiB".to_owned())
+        .ok_or_else(|| "must be from 8MiB to 1TiB".into())
 }
 
 /// Parses `NAME` or `NAME:PORT`, and returns it in lower case and without a final dot.
-pub fn domain(text: &str) -> Result<String, String> {
+pub fn domain(text: &str) -> Result<String, ParseError> {
     let text = text.trim().to_ascii_lowercase();
     let (name, port) = text.split_once(':').map_or((&*text, None), |(name, port)| (name, Some(port)));
     let name = name.strip_suffix('.').unwrap_or(name);
     if name.parse::<IpAddr>().is_ok() {
-        return Err("an IP address has no subdomains; use a DNS name, such as localhost:7603".to_owned());
+        return Err("an IP address has no subdomains; use a DNS name, such as localhost:7603".into());
     }
     let is_name = name.len() <= MAX_DOMAIN && name.split('.').all(parse::is_dns_label);
     match port.map(str::parse::<u16>) {
@@ -185,7 +185,7 @@ pub fn domain(text: &str) -> Result<String, String> {
         _ => Err(format!(
             "expected a DNS name of at most {MAX_DOMAIN} characters and an optional port, without a scheme or a \
              wildcard, such as sandboxes.example.com or localhost:7603"
-        )),
+        ).into()),
     }
 }
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use clap::Args;
 use sandkeeper_cli_base::error::CliError;
-use sandkeeper_cli_base::parse::{self, Entry};
+use sandkeeper_cli_base::parse::{self, Entry, ParseError};
 use sandkeeper_gateway::languages::Languages;
 use sandkeeper_gateway::{CallbackHost, Judge0Config};
 
@@ -70,12 +70,12 @@ impl Judge0Args {
     }
 }
 
-fn template(text: &str) -> Result<String, String> {
+fn template(text: &str) -> Result<String, ParseError> {
     super::ssh::template(text).map(|_| text.to_owned())
 }
 
-fn retention(text: &str) -> Result<Duration, String> {
+fn retention(text: &str) -> Result<Duration, ParseError> {
     Some(parse::duration(text)?)
         .filter(|time| (Duration::from_secs(1)..=Duration::from_hours(24)).contains(time))
-        .ok_or_else(|| "must be from 1s to 24h".to_owned())
+        .ok_or_else(|| "must be from 1s to 24h".into())
 }

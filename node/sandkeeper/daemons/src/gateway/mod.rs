@@ -313,12 +313,16 @@ async fn authenticate(client: &Client) -> Result<v1::WhoAmIResponse, CliError> {
     }
 }
 
-/// Checks the settings without starting a gateway. Returns its address and its HTTPS certificate file. Blocks.
-pub fn check_settings(
-    mut args: GatewayArgs,
-    globals: &mut Globals,
-) -> Result<(SocketAddr, Option<PathBuf>), CliError> {
+/// Where a gateway serves HTTP.
+pub struct Listener {
+    pub address: SocketAddr,
+    /// The file of its HTTPS certificate.
+    pub certificate: Option<PathBuf>,
+}
+
+/// Checks the settings without starting a gateway. Blocks.
+pub fn check_settings(mut args: GatewayArgs, globals: &mut Globals) -> Result<Listener, CliError> {
     read_again(args.clone(), globals.clone())?;
     read_settings(&mut args, globals)?;
-    Ok((args.listen.unwrap_or(DEFAULT_LISTEN), args.https_cert_file))
+    Ok(Listener { address: args.listen.unwrap_or(DEFAULT_LISTEN), certificate: args.https_cert_file })
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use clap::Args;
 use sandkeeper_cli_base::error::CliError;
-use sandkeeper_cli_base::parse::{self, IdleAction};
+use sandkeeper_cli_base::parse::{self, IdleAction, ParseError};
 use sandkeeper_cli_base::text_file;
 use sandkeeper_client::v1;
 use sandkeeper_gateway::{HostKey, SshConfig};
@@ -168,30 +168,30 @@ fn read_host_key(path: &Path) -> Result<HostKey, String> {
     HostKey::from_openssh(&text).map_err(|error| format!("cannot use {}: {error}", path.display()))
 }
 
-pub(super) fn template(text: &str) -> Result<v1::TemplateRef, String> {
+pub(super) fn template(text: &str) -> Result<v1::TemplateRef, ParseError> {
     let (namespace, name) = text.split_once('/').unwrap_or(("default", text));
     let is_name = |name: &str| parse::is_dns_label(name) && name == name.to_ascii_lowercase();
     if !(is_name(namespace) && is_name(name)) {
-        return Err("expected NAME or NAMESPACE/NAME, of lowercase letters, digits and hyphens".to_owned());
+        return Err("expected NAME or NAMESPACE/NAME, of lowercase letters, digits and hyphens".into());
     }
     Ok(v1::TemplateRef { namespace: namespace.to_owned(), name: name.to_owned() })
 }
 
-fn idle_timeout(text: &str) -> Result<Duration, String> {
+fn idle_timeout(text: &str) -> Result<Duration, ParseError> {
     Some(parse::duration(text)?)
         .filter(|time| (Duration::from_secs(1)..=MAX_IDLE_TIMEOUT).contains(time))
-        .ok_or_else(|| "must be from 1s to 30d".to_owned())
+        .ok_or_else(|| "must be from 1s to 30d".into())
 }
 
 /// The size of something that namespaces share. A smaller one would leave a namespace nothing.
-pub(super) fn pool_size(text: &str) -> Result<NonZeroU32, String> {
+pub(super) fn pool_size(text: &str) -> Result<NonZeroU32, ParseError> {
     Some(positive(text)?)
         .filter(|count| (16..=1_000_000).contains(&count.get()))
-        .ok_or_else(|| "must be from 16 to 1000000".to_owned())
+        .ok_or_else(|| "must be from 16 to 1000000".into())
 }
 
-fn positive(text: &str) -> Result<NonZeroU32, String> {
-    Ok(parse::typed(text, "a positive number")?)
+fn positive(text: &str) -> Result<NonZeroU32, ParseError> {
+    parse::typed(text, "a positive number")
 }
 
 #[cfg(test)]

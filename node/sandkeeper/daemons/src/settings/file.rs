@@ -1,11 +1,11 @@
 //! The keys of a settings file. Values go through the parsers of the flags, so both accept the same spellings.
 
 use std::collections::BTreeMap;
-use std::fmt::Debug;
+use std::fmt::{Debug, Display};
 use std::path::{Path, PathBuf};
 
 use sandkeeper_cli_base::output::note;
-use sandkeeper_cli_base::parse::{self, Entry};
+use sandkeeper_cli_base::parse::{self, Entry, ParseError};
 use sandkeeper_cli_base::{suggest, text_file};
 use toml::Spanned;
 use toml::de::{DeTable, DeValue};
@@ -80,21 +80,21 @@ impl<'a> SettingsFile<'a> {
     }
 
     /// A string or a number: `cpu = 2` means the same as `cpu = "2"`.
-    pub fn value<T: Debug, E: Into<String>>(
+    pub fn value<T: Debug, E: Display>(
         &mut self,
         setting: &mut Option<T>,
         key: &'static str,
         parse: fn(&str) -> Result<T, E>,
     ) {
-        let parse = |text: &str| parse(text).map_err(Into::<String>::into);
+        let parse = |text: &str| parse(text).map_err(ParseError::new);
         self.fill(setting, key, |_, value| match value.get_ref() {
             DeValue::String(text) => parse(text),
             DeValue::Integer(number) => match i128::from_str_radix(number.as_str(), number.radix()) {
                 Ok(number) => parse(&number.to_string()),
-                Err(_) => Err("the number is too large".to_owned()),
+                Err(_) => Err("the number is too large".into()),
             },
             DeValue::Float(number) => parse(&parse::typed::<f64>(number.as_str(), "a number")?.to_string()),
-            _ => Err("expected a string or a number".to_owned()),
+            _ => Err("expected a string or a number".into()),
         });
     }
 
@@ -105,7 +105,7 @@ impl<'a> SettingsFile<'a> {
 
     /// A boolean, in any spelling of the flag.
     pub fn boolean(&mut self, setting: &mut Option<bool>, key: &'static str) {
-        self.fill(setting, key, |file, value| Ok(parse::boolean(&file.as_typed(value)?)?));
+        self.fill(setting, key, |file, value| parse::boolean(&file.as_typed(value)?));
     }
 
     /// A path, relative to the file's directory. A pipe has none, so its paths are relative to the working directory.
@@ -123,12 +123,12 @@ impl<'a> SettingsFile<'a> {
         let dir = self.path.parent().filter(|dir| !is_descriptor(dir)).unwrap_or(Path::new(""));
         self.fill(setting, key, |_, value| {
             let path = value.get_ref().as_str().ok_or("expected a path in quotes")?;
-            if words.contains(&path) { Ok(path.into()) } else { Ok(parse::not_stdin(dir.join(path))?) }
+            if words.contains(&path) { Ok(path.into()) } else { parse::not_stdin(dir.join(path)) }
         });
     }
 
     /// A list of strings, or one string with commas.
-    pub fn list<T: Debug, E: Into<String>>(
+    pub fn list<T: Debug, E: Display>(
         &mut self,
         setting: &mut Vec<Entry<T>>,
         key: &'static str,
@@ -217,7 +217,7 @@ impl<'a> SettingsFile<'a> {
         &mut self,
         setting: &mut Option<T>,
         key: &'static str,
-        convert: impl FnOnce(&Self, &Value<'a>) -> Result<T, String>,
+        convert: impl FnOnce(&Self, &Value<'a>) -> Result<T, ParseError>,
     ) {
         let Some(value) = self.take(key, key) else { return };
         match convert(self, &value) {
@@ -251,7 +251,7 @@ impl<'a> SettingsFile<'a> {
         }
     }
 
-    fn entries<T, E: Into<String>>(
+    fn entries<T, E: Display>(
         &mut self,
         key: &str,
         value: &Value,
@@ -260,9 +260,12 @@ impl<'a> SettingsFile<'a> {
         let items = value.get_ref().as_array().map_or(std::slice::from_ref(value), |items| &items[..]);
         let mut entries = Vec::new();
         for (index, item) in items.iter().enumerate() {
-            let text = item.get_ref().as_str().ok_or_else(|| "expected a string".to_owned());
+            let text = item.get_ref().as_str().ok_or_else(|| ParseError::new("expected a string"));
             match text.and_then(|text| {
-                text.split(',').map(parse::entry(parse)).collect::<Result<Vec<_>, _>>().map_err(Into::into)
+                text.split(',')
+                    .map(parse::entry(parse))
+                    .collect::<Result<Vec<_>, _>>()
+                    .map_err(ParseError::new)
             }) {
                 Ok(parsed) => entries.extend(parsed),
                 Err(problem) => {
@@ -277,16 +280,16 @@ impl<'a> SettingsFile<'a> {
     }
 
     /// A single value as text. `1.10` stays `1.10`.
-    fn as_typed(&self, value: &Value<'a>) -> Result<String, String> {
+    fn as_typed(&self, value: &Value<'a>) -> Result<String, ParseError> {
         match value.get_ref() {
             DeValue::String(text) => Ok(text.to_string()),
-            DeValue::Array(_) | DeValue::Table(_) => Err("expected a single value".to_owned()),
+            DeValue::Array(_) | DeValue::Table(_) => Err("expected a single value".into()),
             _ => Ok(self.text.get(value.span()).unwrap_or_default().to_owned()),
         }
     }
 
     /// Records an error, unless an earlier line has one.
-    fn fail(&mut self, offset: usize, key: &str, problem: &str) {
+    fn fail(&mut self, offset: usize, key: &str, problem: &dyn Display) {
         if self.first_error.as_ref().is_none_or(|earlier| offset < earlier.offset) {
             let message = format!("{}: key `{key}`: {problem}", self.place(offset));
             self.first_error = Some(KeyError { offset, message });

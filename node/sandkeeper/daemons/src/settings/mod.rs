@@ -133,13 +133,19 @@ pub(crate) fn path_value(path: &Path) -> String {
     std::path::absolute(path).as_deref().unwrap_or(path).display().to_string()
 }
 
+/// The parsed command line of a service.
+pub struct Arguments<T> {
+    pub args: T,
+    pub globals: Globals,
+}
+
 /// The arguments of a service that has only `--config`. It does not have this process's environment.
-pub fn arguments<T: Args>(file: &Path) -> anyhow::Result<(T, Globals)> {
+pub fn arguments<T: Args>(file: &Path) -> anyhow::Result<Arguments<T>> {
     let without_variables = |command: Command| command.mut_args(|arg| arg.env(None));
     let service = without_variables(T::augment_args(Command::new("service")));
     let root = without_variables(Globals::augment_args(Command::new("sandkeeper"))).subcommand(service);
     let line = ["sandkeeper", "service", "--config"].map(OsStr::new).into_iter().chain([file.as_os_str()]);
     let matches = root.try_get_matches_from(line)?;
     let own = matches.subcommand_matches("service").unwrap_or(&matches);
-    Ok((T::from_arg_matches(own)?, Globals::from_arg_matches(&matches)?))
+    Ok(Arguments { args: T::from_arg_matches(own)?, globals: Globals::from_arg_matches(&matches)? })
 }

@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use clap::Args;
 use sandkeeper_cli_base::context::{Context, Globals};
-use sandkeeper_cli_base::credentials::Credentials;
 use sandkeeper_cli_base::error::CliError;
 use sandkeeper_cli_base::interrupt::Interrupt;
 use sandkeeper_cli_base::output::{Output, note, with_progress};
@@ -119,8 +118,7 @@ async fn measure_local(
     for cluster in clusters {
         let servers = cluster.layout().nodes.iter().map(|node| node.api.to_string()).collect();
         // The caller's own credentials belong to another cluster.
-        let credentials =
-            cluster.credentials().map(|(ca, token)| Credentials::from_token(ca, token.to_owned()));
+        let credentials = cluster.credentials();
         let globals = Globals { servers, credentials: credentials.unwrap_or_default(), ..globals.clone() };
         subjects.push(Subject::new(args, globals, Some(cluster)).await?);
     }

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeSet;
 use std::io::IsTerminal;
-use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, anyhow};
@@ -11,6 +10,7 @@ use futures::{StreamExt, TryStreamExt, stream};
 use indicatif::ProgressBar;
 use nix::sys::signal::Signal;
 use sandkeeper_async::try_blocking;
+use sandkeeper_cli_base::credentials::Credentials;
 use sandkeeper_cli_base::error::CliError;
 use sandkeeper_cli_base::human;
 use sandkeeper_cli_base::output::{self, note};
@@ -161,8 +161,8 @@ impl Cluster {
     }
 
     /// The CA file and the admin's token of a secured cluster that has started.
-    pub fn credentials(&self) -> Option<(PathBuf, &str)> {
-        Some((self.layout.security.ca_file(), self.token.as_deref()?))
+    pub fn credentials(&self) -> Option<Credentials> {
+        Some(Credentials::from_token(self.layout.security.ca_file(), self.token.clone()?))
     }
 
     /// Starts a node that was killed, and returns when it is ready again.

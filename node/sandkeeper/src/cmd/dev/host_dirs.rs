@@ -3,17 +3,18 @@
 use std::os::unix::fs::MetadataExt as _;
 
 use sandkeeper_agent::HostDir;
+use sandkeeper_cli_base::parse::ParseError;
 use sandkeeper_daemons::agent::host_dir;
 
 /// Parses an offer, which is writable unless it has `:ro`. Blocks.
-pub(super) fn parse(text: &str) -> Result<HostDir, String> {
+pub(super) fn parse(text: &str) -> Result<HostDir, ParseError> {
     let (name, rest) = host_dir(text)?;
     let mut dir = HostDir::parse(&name, &rest, true)?;
     let found = dir.path.canonicalize().and_then(|path| Ok((path.metadata()?, path)));
     let (found, path) =
         found.map_err(|error| format!("{}: {error}; expected {}", dir.path.display(), HostDir::SYNTAX))?;
     if path.to_str().is_none_or(|path| path.contains(',')) {
-        return Err("the path must be UTF-8, without commas".to_owned());
+        return Err("the path must be UTF-8, without commas".into());
     }
     // Under sudo, the developer must still own what a sandbox writes.
     dir.as_owner |= nix::unistd::geteuid().is_root() && found.uid() != 0 && found.gid() != 0;

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use clap::Args;
 use sandkeeper_cli_base::error::CliError;
-use sandkeeper_cli_base::parse;
+use sandkeeper_cli_base::parse::{self, ParseError};
 use sandkeeper_client::v1;
 use sandkeeper_store::StoreUrl;
 use sandkeeper_vocabulary::capabilities::VOLUMES;
@@ -74,10 +74,8 @@ pub fn unavailable(agents: &[v1::Agent]) -> Option<&'static str> {
     )
 }
 
-fn interval(text: &str) -> Result<Duration, String> {
-    Some(parse::duration(text)?)
-        .filter(|time| time.as_secs() > 0)
-        .ok_or_else(|| "must be at least 1s".to_owned())
+fn interval(text: &str) -> Result<Duration, ParseError> {
+    Some(parse::duration(text)?).filter(|time| time.as_secs() > 0).ok_or_else(|| "must be at least 1s".into())
 }
 
 #[cfg(test)]

@@ -10,7 +10,7 @@ use sandkeeper_agent::AgentConfig;
 use sandkeeper_agent::internal::learned_servers;
 use sandkeeper_cli_base::error::CliError;
 use sandkeeper_cli_base::human;
-use sandkeeper_daemons::settings::arguments;
+use sandkeeper_daemons::settings::{Arguments, arguments};
 use sandkeeper_daemons::{agent, gateway, server};
 use sandkeeper_pki::CertificateInfo;
 use sandkeeper_pki::files::CERTIFICATE;
@@ -177,7 +177,7 @@ impl Service {
     fn read(role: &str, file: &Path) -> Result<Self, CliError> {
         Ok(match role {
             "server" => {
-                let config = server::check_settings(arguments(file)?.0)?;
+                let config = server::check_settings(arguments(file)?.args)?;
                 Self {
                     data_dir: Some(config.data_dir),
                     listeners: vec![config.listen_api, config.listen_peer],
@@ -190,7 +190,7 @@ impl Service {
                 }
             }
             "agent" => {
-                let (args, globals) = arguments(file)?;
+                let Arguments { args, globals } = arguments(file)?;
                 let config = agent::check_settings(args, &globals)?;
                 Self {
                     data_dir: Some(config.data_dir.clone()),
@@ -204,11 +204,11 @@ impl Service {
                 }
             }
             _ => {
-                let (args, mut globals) = arguments(file)?;
-                let (listener, certificate) = gateway::check_settings(args, &mut globals)?;
+                let Arguments { args, mut globals } = arguments(file)?;
+                let gateway::Listener { address, certificate } = gateway::check_settings(args, &mut globals)?;
                 let servers = globals.servers();
                 let uses_tls = globals.credentials.uses_tls();
-                Self { listeners: vec![listener], servers, uses_tls, certificate, ..Self::default() }
+                Self { listeners: vec![address], servers, uses_tls, certificate, ..Self::default() }
             }
         })
     }

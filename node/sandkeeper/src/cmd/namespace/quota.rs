@@ -8,6 +8,7 @@ use sandkeeper_cli_base::error::CliError;
 use sandkeeper_cli_base::parse::ParseError;
 use sandkeeper_cli_base::{output, parse};
 use sandkeeper_client::v1;
+use sandkeeper_vocabulary::fields::if_set;
 
 use super::view;
 
@@ -301,11 +302,6 @@ fn request(limits: &Limits, namespace: String) -> v1::SetQuotaRequest {
     });
     let default_quota = namespace.is_empty();
     v1::SetQuotaRequest { namespace, limits: Some(totals), unset, rules, default_quota, delete: false }
-}
-
-/// Leaves out an empty message, so that a request without rules also works with an older cluster.
-fn if_set<M: Default + PartialEq>(message: M) -> Option<M> {
-    (message != M::default()).then_some(message)
 }
 
 #[cfg(test)]

@@ -36,8 +36,7 @@ pub(super) fn tokens(state: &State, namespace: Option<&Label>) -> Vec<v1::Sandbo
 
 /// The newest sandboxes, without warm instances and those of jobs.
 pub(super) fn sandboxes(state: &State) -> Vec<v1::UrlSandbox> {
-    let is_listed =
-        |sandbox: &&Sandbox| !sandbox.spec.template.is_warm() && sandbox.spec.template.job.is_none();
+    let is_listed = |sandbox: &&Sandbox| !sandbox.spec.template.is_warm() && !sandbox.spec.template.is_job();
     let listing = state.listing();
     let encode = |sandbox: &Sandbox| v1::UrlSandbox {
         sandbox_id: sandbox.id.to_string(),

@@ -117,7 +117,7 @@ impl Api {
         let at_rest = source.readable_layer().filter(|_| source.status.held.is_empty());
         let task = if at_rest.is_some() || state.agent_keeps_layers(source) {
             Task::CommitLayer(v1::LayerCommitTask {
-                layer_generation: at_rest.map_or(0, |(_, generation)| generation),
+                layer_generation: at_rest.map_or(0, |layer| layer.generation),
                 shared_blobs: shared.keys().map(ToString::to_string).collect(),
             })
         } else {

@@ -189,11 +189,11 @@ fn sandbox(fields: &mut Fields, mut wire: v1::CreateSandboxRequest, id: Uuid) ->
     let mut own = Fields::default();
     let create = create::decode(&mut own, allowed, RequestId::Uuid(id));
     own.require(
-        create.spec.template.options().always_pull.is_none(),
+        !create.spec.template.options().always_pulls(),
         "options.always_pull",
         "does not apply to a build; set recipe.options.pull",
     );
-    let shows_limits = create.spec.template.options().show_limits.is_some();
+    let shows_limits = create.spec.template.options().shows_limits();
     own.require(!shows_limits, "options.show_limits", "cannot be set for a build");
     own.require(create.wait <= Some(HOUR), "capacity_timeout", "must be at most 1 hour");
     fields.merge("sandbox.", own);

@@ -210,7 +210,7 @@ fn wire_spec(spec: &TemplateSpec) -> v1::CreateSandboxRequest {
         home: home.as_ref().map(owned),
         disk: disk.as_ref().map(owned),
         no_init: template.options().no_init,
-        no_memory_snapshot: template.options().no_memory_snapshot.is_some(),
+        no_memory_snapshot: !template.options().allows_memory_snapshot(),
         allow_setuid: template.options().allow_setuid,
         egress: egress(template.options()),
         idle: template.options().idle.map(options::idle),

@@ -67,8 +67,7 @@ impl Api {
         let started =
             source.filter(|source| matches!(source.status.phase, Phase::Allocated | Phase::Running));
         // No checkpoint has the files on the machine volume of a running container.
-        if from_last_checkpoint && started.is_some_and(|it| it.spec.template.options().save_memory.is_some())
-        {
+        if from_last_checkpoint && started.is_some_and(|it| it.spec.template.options().saves_memory()) {
             fork.files_only = Some(());
         }
         let needs_commit = |source: &&Sandbox| {

@@ -26,7 +26,7 @@ impl Api {
         };
         let digest = self.pull(&sandbox, change, call).await?;
         // A sandbox that pulls at every start follows its tag.
-        if !digest.is_empty() && sandbox.spec.template.options().always_pull.is_none() {
+        if !digest.is_empty() && !sandbox.spec.template.options().always_pulls() {
             change.pulled = Some(digest);
         }
         Ok(())

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use sandkeeper_proto::Reason;
+use sandkeeper_statemachine::ReadableLayer;
 use sandkeeper_statemachine::{
     Actor, CauseKind, Command, Outcome, Phase, Rejection, Report, ReportedState, Request, Sandbox,
     SandboxRef, Target,
@@ -107,7 +108,7 @@ impl Api {
 
     /// Passes on that an agent no longer has a sandbox's layer.
     async fn report_loss(&self, sandbox: &Sandbox, reason: String, call: &Call) -> Result<(), Status> {
-        let Some((agent, generation)) = sandbox.readable_layer() else { return Ok(()) };
+        let Some(ReadableLayer { agent, generation, .. }) = sandbox.readable_layer() else { return Ok(()) };
         let incarnation =
             self.parts().raft.replica().look(|view| Some(view.state.agent(agent)?.spec.incarnation));
         let Some(incarnation) = incarnation else { return Ok(()) };

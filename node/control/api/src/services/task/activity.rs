@@ -34,7 +34,7 @@ const AGENT_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// Whether the agent records this sandbox's tasks, and takes the secrets that it must leave out.
 pub(super) fn is_redacted(state: &State, agent: &AgentId, sandbox: &Sandbox) -> bool {
-    sandbox.spec.template.options().no_activity.is_none()
+    sandbox.spec.template.options().records_activity()
         && [capabilities::ACTIVITY, capabilities::ACTIVITY_CONTROLS]
             .iter()
             .all(|feature| has_feature(state, agent, feature))
@@ -66,7 +66,7 @@ impl ActivityService for Api {
             ..Default::default()
         };
         let sandbox = trail.state.sandbox(&trail.id);
-        if sandbox.is_some_and(|sandbox| sandbox.spec.template.options().no_activity.is_some()) {
+        if sandbox.is_some_and(|sandbox| !sandbox.spec.template.options().records_activity()) {
             merged
                 .warnings
                 .push("nothing is recorded, because the sandbox has the option no_activity".to_owned());

@@ -281,7 +281,7 @@ fn check_entry(call: &Call, state: &State, sandbox: &Sandbox) -> Result<(), Stat
 
 /// The agent that can read the files of a container that does not run.
 fn agent_of_layer<'a>(state: &State, sandbox: &'a Sandbox) -> Option<&'a AgentId> {
-    let (agent, _) = sandbox.readable_layer()?;
+    let agent = sandbox.readable_layer()?.agent;
     (sandbox.status.held.is_empty() && state.can_keep_layer(sandbox)).then_some(agent)
 }
 

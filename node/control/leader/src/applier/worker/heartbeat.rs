@@ -8,7 +8,7 @@ use sandkeeper_statemachine::{Pressure, State};
 use super::{Finished, Worker};
 
 impl Worker {
-    /// Records a heartbeat. [`Self::look_after`] acknowledges it.
+    /// Records a heartbeat. [`Self::maintain`] acknowledges it.
     pub fn beat(&mut self, number: u64, pressure: &[String]) {
         self.pressure = Pressure::of(pressure);
         self.heartbeat = self.heartbeat.max(number);

@@ -61,7 +61,7 @@ impl Worker {
                 Finished::Registered(result) => {
                     self.registering = false;
                     match result {
-                        Ok(()) => self.look_after(replica),
+                        Ok(()) => self.maintain(replica),
                         Err(SubmitError::Rejected(rejection)) => {
                             return Verdict::Refused(format!("the registration was refused: {rejection}"));
                         }
@@ -75,7 +75,7 @@ impl Worker {
                     self.reporting_pressure = false;
                     // It may have changed meanwhile. After a failure, the next heartbeat tries again.
                     if decided {
-                        self.look_after(replica);
+                        self.maintain(replica);
                     }
                 }
                 Finished::Turn(permit) => self.begin_turn(permit, replica),

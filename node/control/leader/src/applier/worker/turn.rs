@@ -70,7 +70,7 @@ impl Worker {
             return;
         }
         self.turn = Turn::Has { _permit: permit, since: Instant::now() };
-        self.look_after(replica);
+        self.maintain(replica);
         if self.asked.is_none() {
             // The agent went silent or was lost while waiting, so release the turn.
             self.turn = Turn::None;

@@ -13,7 +13,7 @@ use sandkeeper_cli_base::interrupt::Interrupt;
 use sandkeeper_cli_base::output::{self, Output, with_progress};
 use sandkeeper_client::{BackupStream, Client};
 use sandkeeper_control::backup::{self, BackupInfo, RestoredInfo};
-use sandkeeper_control::internal::backup_contents::examine_restored;
+use sandkeeper_control::internal::backup_contents::{RestoredNode, restored_node};
 use sandkeeper_daemons::node_name::new_node_name;
 use sandkeeper_setup::ca_directory::CaDirectory;
 use sandkeeper_system::unix_time;
@@ -200,7 +200,7 @@ pub async fn restore(
 
 /// Adds the escrowed keys of a restored state to the CA directory. Blocks.
 fn recover_keys(ca: &CaDirectory, data_dir: &Path) -> anyhow::Result<()> {
-    let Some((_, contents)) = examine_restored(data_dir)? else {
+    let Some(RestoredNode { contents, .. }) = restored_node(data_dir)? else {
         anyhow::bail!("cannot read the restored state")
     };
     let keys = ca.secrets_keys_for(&contents)?;

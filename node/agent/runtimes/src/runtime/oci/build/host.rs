@@ -115,7 +115,7 @@ impl<'a> BuildHost<'a> {
             return Ok(Arc::clone(base));
         }
         let pull = self.store.base(&self.sandbox.namespace, name, self.task, self.log);
-        let base = Arc::new(self.wait(self.deadline, pull)?.map_err(io::Error::other)?);
+        let base = Arc::new(self.wait(self.deadline, pull)??);
         Ok(Arc::clone(self.bases.lock().entry(name.to_owned()).or_insert(base)))
     }
 

@@ -303,7 +303,7 @@ fn from_spec(id: &SandboxId, spec: &SandboxSpec, created: Timestamp) -> v1::Sand
         read_only_root: spec.read_only_root,
         template: template_of(spec),
         golden: spec.template.is_golden(),
-        no_memory_snapshot: spec.template.options().no_memory_snapshot.is_some(),
+        no_memory_snapshot: !spec.template.options().allows_memory_snapshot(),
         warm: spec.template.is_warm(),
         claimed: spec.template.is_claimed(),
         no_init: spec.template.options().no_init,
