@@ -29,12 +29,11 @@ pub fn run(config: AgentConfig, token: CancellationToken) -> BoxFuture<'static, 
 
 async fn serve(config: AgentConfig, token: CancellationToken) -> Result<(), AgentError> {
     validate::check(&config)?;
-    let _endpoint = match config.runtime {
-        RuntimeConfig::Simulated(_) => None,
-        _ => {
-            let endpoint = metrics::serve(config.listen_http, &config.data_dir, 1).await;
-            endpoint.map_err(|problem| AgentError::Config(problem.reason))?
-        }
+    let _endpoint = if matches!(config.runtime, RuntimeConfig::Simulated(_)) {
+        None
+    } else {
+        let endpoint = metrics::serve(config.listen_http, &config.data_dir, 1).await;
+        endpoint.map_err(|problem| AgentError::Config(problem.reason))?
     };
     let (exits, exited) = mpsc::channel(EXITS);
     // The ledger locks the data directory, so it is opened before the runtime.

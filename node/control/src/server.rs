@@ -264,7 +264,7 @@ struct Parts {
 }
 
 impl Parts {
-    /// Starts everything but Raft, which runs already. The ports open last, when all that serves them runs.
+    /// Starts everything but Raft, which runs already. The servers start last, when all that they call runs.
     fn start(
         config: &Config,
         raft: &RaftNode,

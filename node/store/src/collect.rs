@@ -1,7 +1,7 @@
 //! Garbage collection: mark and sweep, with the marks kept in the store as dated garbage lists.
 //!
 //! An upload writes *packs* of compressed blocks, a *label* with its volume's name and time, and last a *manifest* that
-//! lists the packs of its checkpoint. Their names begin with their *owner*: the volume, salvaged copy, repair or blob.
+//! lists the packs of its checkpoint. Their names include their *owner*: the volume, salvaged copy, repair or blob.
 //!
 //! A run lists the objects first and asks for the roots afterwards. Each listed object was written by an upload that
 //! was open at the time. When the roots are read, that upload is still open, or is recorded, or will never be

@@ -9,7 +9,7 @@ use crate::spec::shared_spec::{Shape, SharedSpec};
 use crate::state::{Agent, State};
 use crate::values::ids::AgentId;
 
-/// If more agents have the image, only a rotating sample of this size is compared. The result is nearly as is_acceptable.
+/// If more agents have the image, only a rotating sample of this size is compared. The result is nearly as good.
 const COMPARED_WITH_IMAGE: usize = 64;
 /// If no sampled agent fits, this many of the pool's agents are searched, in strategy order. A longer search would cost
 /// more than the cached image saves.

@@ -331,6 +331,7 @@ struct Retained {
     size: u64,
     paths: Vec<PathBuf>,
 }
+
 /// Tells whether a sandbox is on this agent. That blocks.
 fn is_here(runtime: &Arc<dyn Runtime>) -> impl Fn(&str) -> bool + use<> {
     let runtime = Arc::clone(runtime);

@@ -27,6 +27,7 @@ pub struct Started {
     /// They keep the certificate and the addresses current, until this set is dropped.
     pub tasks: JoinSet<()>,
 }
+
 impl ControlNodes {
     /// Loads or obtains the certificate, and starts the tasks that keep it and the addresses current. Returns
     /// `None` if `token` is cancelled first.

@@ -360,6 +360,7 @@ impl Executor {
             networks.forget_egress(sandbox_id);
         }
     }
+
     fn apply_volume_plan(&mut self, source: PlanSource, plan: v1::VolumePlan) {
         // Only a welcomed session is obeyed, so the cluster is known.
         let cluster_id = self.state.fence.cluster_id.as_deref().unwrap_or_default();

@@ -96,6 +96,7 @@ struct Reading {
     /// The time until the next check.
     interval: Duration,
 }
+
 /// Watches one resource.
 pub(crate) struct Monitor {
     pub(crate) gauge: Gauge,

@@ -459,7 +459,7 @@ mod tests {
         let policy = Policy::new(&v1::EgressPlan { own: Some(own), ..Default::default() }).unwrap();
         let sandbox = Sandbox::new(policy.into(), Log::default(), |_, _| {});
         let name: Name = "a.test".parse().unwrap();
-        let address: _ = Ipv4Addr::new(192, 0, 2, 1);
+        let address = Ipv4Addr::new(192, 0, 2, 1);
         for (seconds, is_open) in [(600, true), (0, false)] {
             sandbox.remember_until(address, &name, Instant::now() + Duration::from_secs(seconds));
             let routes =

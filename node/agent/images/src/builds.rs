@@ -77,12 +77,11 @@ impl BuildStore {
         if always_pulls && found.is_some() {
             log.note(&format!("{reference} is a cluster image, so it is not pulled from a registry"));
         }
-        let (name, registry) = match found {
-            Some(image) => (ImageName::in_cluster(&image.namespace, &image.digest).map_err(for_user)?, None),
-            None => {
-                let name = ImageName::parse(reference).map_err(for_user)?;
-                self.locate(namespace, name, task, log).await.map_err(io::Error::other)?
-            }
+        let (name, registry) = if let Some(image) = found {
+            (ImageName::in_cluster(&image.namespace, &image.digest).map_err(for_user)?, None)
+        } else {
+            let name = ImageName::parse(reference).map_err(for_user)?;
+            self.locate(namespace, name, task, log).await.map_err(io::Error::other)?
         };
         // To follow a tag that has moved, the image is obtained by its digest, and then given the tag.
         let (name, tag) = if always_pulls && name.digest().is_none() {

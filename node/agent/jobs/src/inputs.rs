@@ -39,6 +39,7 @@ struct Location<'a> {
     length: u64,
     is_whole_file: bool,
 }
+
 pub(super) fn stdin_of(task: &v1::JobTask) -> v1::JobData {
     v1::JobData { content: task.stdin.clone(), blob: task.stdin_blob.clone() }
 }

@@ -27,6 +27,7 @@ pub(super) struct Interaction {
     /// `None`: the submission's own status counts.
     pub(super) ruling: Option<Ruling>,
 }
+
 /// The interactor's verdict counts, unless the submission fails before the interactor rejects it. For `works`, see
 /// [`Jury::ruling`].
 pub(super) fn interact(

@@ -32,6 +32,7 @@ message_error! {
     /// Why an attempt of a probe has failed, or why the probe has given up.
     pub struct ProbeFailure;
 }
+
 /// Repeats `attempt` until it has failed several times in a row. Returns the last reason.
 pub async fn wait_until_not_ready<F: Future<Output = Result<(), ProbeFailure>>>(
     probe: &Probe,

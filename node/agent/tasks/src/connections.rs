@@ -83,6 +83,7 @@ pub(crate) struct Reached {
     pub(crate) connection: TunnelConnection,
     pub(crate) reply: Reply,
 }
+
 /// What the session's node has responded to a tunnel's call.
 pub(crate) enum Reply {
     Joined(Box<Streaming<v1::TunnelDown>>),

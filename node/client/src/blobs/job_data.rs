@@ -164,6 +164,7 @@ fn groups(request: &mut v1::SubmitJobRequest) -> Vec<Vec<Input<'_>>> {
     fn of_data(data: &mut v1::JobData) -> Input<'_> {
         (&mut data.content, &mut data.blob)
     }
+
     fn of_file(file: &mut v1::JobFile) -> Input<'_> {
         (&mut file.content, &mut file.blob)
     }

@@ -52,7 +52,7 @@ impl Traces {
     /// Starts exporting as the service `sandkeeper-COMMAND`. Call it after logging has started.
     pub fn start(&self, command: &str, instance: &str) -> Result<(), CliError> {
         let mut config = trace::Config::new(&format!("sandkeeper-{command}"), instance);
-        config.endpoint = self.endpoint.clone();
+        config.endpoint.clone_from(&self.endpoint);
         config.sample_ratio = self.sample_ratio;
         Ok(trace::start(&config).map_err(|error| anyhow!("cannot export traces: {error}"))?)
     }

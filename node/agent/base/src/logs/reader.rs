@@ -37,6 +37,7 @@ struct Start {
     part: usize,
     offset: u64,
 }
+
 /// Reads a log.
 #[derive(Debug)]
 pub struct Reader {

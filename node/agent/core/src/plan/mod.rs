@@ -272,6 +272,7 @@ pub struct Subject<'a> {
     pub sandbox_id: &'a str,
     pub generation: u64,
 }
+
 impl Body {
     /// The command's sandbox and generation. An inventory, a summary and a plan have none.
     pub fn subject(&self) -> Subject<'_> {

@@ -324,10 +324,12 @@ mod tests {
                 fields.get(":method") != Some(b"CONNECT") && fields.get(":authority") == Some(b"a.test");
             is_allowed.then_some(()).ok_or_else(|| self.malformed("no"))
         }
+
         fn restrict_trailers(&self, _: &mut Fields) {}
         fn malformed(&self, reason: &str) -> Rejection {
             Rejection { status: StatusCode::BAD_REQUEST, text: reason.to_owned() }
         }
+
         fn fail(&self, _: &str) {}
     }
 

@@ -32,6 +32,7 @@ pub struct Culprit {
     /// Its peak use.
     pub demand: Demand,
 }
+
 impl KernelKills {
     /// Reads the host's count of kills. Returns whether [`Self::find_culprit`] is due: the count has changed, or the
     /// reading of the sandboxes is old.

@@ -156,6 +156,7 @@ message_error! {
     /// Why a sandbox has no log.
     pub struct LogError;
 }
+
 /// A sandbox's workload has exited, by itself or on request.
 #[derive(Clone, Debug)]
 pub struct Exited {

@@ -35,12 +35,12 @@ impl Secrets {
         };
         let key = text.and_then(|text| URL_SAFE_NO_PAD.decode(text).ok()).ok_or_else(|| {
             let why = format!(
-"control node {} lacks the secrets key that it was saved under; add that key \
+                "control node {} lacks the secrets key that it was saved under; add that key \
                  to every control node and run `sandkeeper resume`, or discard the memory with `sandkeeper start --cold`",
                 self.node
-);
-DecryptError::new("its saved memory", why)
-})?;
+            );
+            DecryptError::new("its saved memory", why)
+        })?;
         Ok(v1::SavedMemory { machine: memory.machine.to_string(), key })
     }
 }

@@ -34,9 +34,8 @@ pub(super) fn write(
     let term = whole.bounds.term.max(last.committed_leader_id().term) + 1;
     let cluster_id = Uuid::new_v4();
     let node_id = rand::random_range(1..=u64::MAX);
-    let restored = with_new_cluster_id(old.state, cluster_id, Timestamp(now_nanos), term)?;
-    let payloads = restored
-        .entries
+    let restoring_entries = with_new_cluster_id(old.state, cluster_id, Timestamp(now_nanos), term)?.entries;
+    let payloads = restoring_entries
         .into_iter()
         .map(|entry| EntryPayload::Normal(EntryData::new(entry)))
         .chain([EntryPayload::Membership(only_voter(node_id, name)?)]);

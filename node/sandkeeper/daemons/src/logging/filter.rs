@@ -34,7 +34,7 @@ const PARTS: [(&str, &[&str]); 2] = [
 ];
 
 /// The modules that have moved since a release, with their current paths. Filters may name either.
-const MOVED: [(&str, &str); 17] = [
+const MOVED: [(&str, &str); 23] = [
     ("sandkeeper::cmd::daemon::dev", "sandkeeper::cmd::dev"),
     ("sandkeeper::cmd::daemon::gateway", "sandkeeper_daemons::gateway"),
     ("sandkeeper::cmd::daemon::reload", "sandkeeper_daemons::reload"),
@@ -49,8 +49,17 @@ const MOVED: [(&str, &str); 17] = [
     ("sandkeeper_agent_runtimes::shared_shim", "sandkeeper_agent_shared_shim"),
     ("sandkeeper_agent_runtimes::tunnel", "sandkeeper_agent_tasks"),
     ("sandkeeper_agent_runtimes::tunnel_connections", "sandkeeper_agent_tasks::connections"),
+    ("sandkeeper_agent_shim::delegation", "sandkeeper_agent_shim::cgroup::delegation"),
     ("sandkeeper_agent_shim::shim", "sandkeeper_agent_shim"),
+    ("sandkeeper_agent_shim::shim::delegation", "sandkeeper_agent_shim::cgroup::delegation"),
+    ("sandkeeper_client::attempts", "sandkeeper_client::retry::attempts"),
+    ("sandkeeper_client::logs", "sandkeeper_client::streams::logs"),
+    ("sandkeeper_client::multiplex", "sandkeeper_client::transport::multiplex"),
     ("sandkeeper_control_api::api", "sandkeeper_control_api::services"),
+    (
+        "sandkeeper_control_consensus::raft::corruption",
+        "sandkeeper_control_consensus::raft::state_machine::corruption",
+    ),
     ("sandkeeper_control_ingress::ingress", "sandkeeper_control_ingress::bounds"),
 ];
 

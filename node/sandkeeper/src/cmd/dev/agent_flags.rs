@@ -44,6 +44,8 @@ pub struct AgentFlags {
     pub network_nat: bool,
     /// With --network-nat: subnet to divide among the agents for their sandboxes [default: 10.213.0.0/16]
     #[arg(long, value_name = "NETWORK", requires = "network_nat")]
+    // Each agent gets only its share.
+    #[serde(skip)]
     pub network_subnet: Option<Ipv4Net>,
     /// With --network-nat: DNS server for sandboxes; repeatable [default: this machine's DNS servers]
     #[arg(long, value_name = "ADDRESS", requires = "network_nat")]

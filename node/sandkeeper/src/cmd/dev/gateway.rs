@@ -68,10 +68,11 @@ fn dir(layout: &Layout) -> PathBuf {
 pub fn program(layout: &Layout) -> Program {
     let mut program = Program::new(layout.root(), NAME, "gateway");
     program.pass_settings_with("--config");
-    program.set("servers", layout.servers().join(","));
-    program.set("token_file", dir(layout).join(OWN_TOKEN).display());
+    // In a shell that has loaded `client.env`, only flags override the admin's variables.
+    program.arg("--servers", layout.servers().join(","));
+    program.arg("--token-file", dir(layout).join(OWN_TOKEN).display());
     if layout.security.is_secure() {
-        program.set("ca_file", layout.security.ca_file().display());
+        program.arg("--ca-file", layout.security.ca_file().display());
     }
     program.set("listen", address(layout));
     program.set("domain", domain(layout));

@@ -430,9 +430,7 @@ mod tests {
             dir.path().display()
         );
         let made = layout(&line.split(' ').collect::<Vec<_>>()).unwrap();
-        let mut settings = made.program("agent-1").unwrap().settings;
-        // --agent-config, whose reader this uses, must not set it.
-        settings.remove("servers");
+        let settings = made.program("agent-1").unwrap().settings;
         let file = dir.path().join("agent.toml");
         fs::write(&file, settings.to_string()).unwrap();
         let read = sandkeeper_daemons::agent::ExtraSettings::read(&file).unwrap().args;

@@ -55,6 +55,7 @@ pub(in crate::runtime) struct BoundFile {
     /// Its path in the container.
     pub(in crate::runtime) destination: &'static str,
 }
+
 /// Finds the image's user, and which of `volumes` get a tmpfs. `copies_up`: see [`coverable`].
 pub(in crate::runtime) async fn inspect(
     sandbox: &SandboxSpec,

@@ -12,6 +12,7 @@ message_error! {
     /// The image's files lack the name of a user or a group.
     pub(in crate::runtime) struct UserError;
 }
+
 /// A user of a container.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(in crate::runtime) struct User {

@@ -30,6 +30,7 @@ pub(super) struct OutputPipes {
     /// `None` with a terminal.
     pub(super) stderr: Option<pipe::Receiver>,
 }
+
 impl Fifos {
     pub(super) fn make(dir: PathBuf, stdin: bool, terminal: bool) -> io::Result<Self> {
         fs::create_dir(&dir)?;

@@ -66,6 +66,7 @@ impl StartError {
     pub(in crate::runtime) fn here(error: impl Display) -> Self {
         Self::Here(error.to_string())
     }
+
     /// Classifies a failure to create or start the process of a container of `image`.
     pub(in crate::runtime) fn of_task(fault: &ContainerdFault, image: &str) -> Self {
         let message = fault.message.trim_end_matches(": unknown");
@@ -139,6 +140,7 @@ impl From<SpecRefusal> for StartError {
         Self::Permanent(refusal.reason)
     }
 }
+
 impl From<String> for StartError {
     fn from(reason: String) -> Self {
         Self::Permanent(reason)

@@ -326,6 +326,7 @@ impl Containers {
             config["process"]["oomScoreAdj"] = workload_score;
         }
     }
+
     /// Returns the root file system, and the name of the supervisor's copy.
     async fn create_directories(
         &self,
@@ -467,6 +468,7 @@ async fn write_init_layer(
     }
     Ok(())
 }
+
 /// Blocks.
 fn check_mount_points(config: &Value, container: &ContainerSpec) -> Result<(), SpecRefusal> {
     let Overlay { upper, lower, .. } = &container.overlay;

@@ -126,6 +126,7 @@ pub(in crate::runtime) struct LiveGuard {
     pub(in crate::runtime) alive: File,
     pub(in crate::runtime) process: ShimProcess,
 }
+
 /// Finds a guard that predates this agent process. `None`: no guard is running. Blocks.
 pub(in crate::runtime) fn live_guard(
     sandbox_id: &str,

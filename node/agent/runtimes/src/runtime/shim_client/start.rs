@@ -26,6 +26,7 @@ message_error! {
     /// Why a guard has not confirmed a step of its start.
     pub(in crate::runtime) struct GuardError;
 }
+
 /// A guard that has been started, but has not confirmed it yet.
 #[derive(Debug)]
 pub(in crate::runtime) struct Start {

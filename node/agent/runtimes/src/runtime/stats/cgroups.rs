@@ -25,6 +25,7 @@ pub(super) struct TaskLimit {
     pub(super) control_file: PathBuf,
     pub(super) max_tasks: u64,
 }
+
 impl Groups {
     /// Finds the groups through a process of the sandbox. A group that the sandbox shares with others is left out.
     pub(super) fn find(pid: i32, sandbox_id: &str) -> io::Result<Self> {

@@ -67,6 +67,7 @@ pub struct ChannelParts {
     pub checks: Checks,
     pub files: Vec<OwnedFd>,
 }
+
 /// A task that has started. Dropping it tells the supervisor that the caller is gone.
 pub struct Task {
     /// The first message.

@@ -73,7 +73,7 @@ impl Leader {
         volume: &VolumeSpec,
     ) -> VolumeSpec {
         let assignment = self.assignment(volume);
-        assignment.attachment = assignment.attachment + 1;
+        assignment.attachment += 1;
         assignment.detached = false;
         let attachment = assignment.attachment;
         self.send(runtime);

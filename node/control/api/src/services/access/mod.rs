@@ -309,7 +309,7 @@ fn describe<T>(request: &Request<T>, state: &State) -> v1::WhoAmIResponse {
         let token = state.reauthenticate(proof, state.now(wall())).ok();
         // The same field may have the expiry of a certificate, so it is not marked as a cluster time.
         let expires = token.and_then(|token| token.expires).map(|time| state.timeline().real_time(time));
-        response.credential = "token".to_owned();
+        "token".clone_into(&mut response.credential);
         response.expire_time = expires.map_or(0, |time| time.0);
         // An older node would ignore the id in a gateway's call.
         if state.cluster_version() >= DERIVED_ACCESS_SINCE {

@@ -70,7 +70,7 @@ impl TaskService for Api {
             }
             _ => Err(rejected(invalid("message", "must be open or resume in the first request"))),
         };
-        // The caller repeats the task with `ExecSandbox`, which writes its own line of the audit log.
+        // The caller may repeat the task with its plain RPC, which writes its own line of the audit log.
         if opened.as_ref().is_err_and(|status| status.code() == Code::Unimplemented) {
             Deferred::take_current().discard();
         }

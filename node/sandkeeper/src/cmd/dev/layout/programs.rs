@@ -41,6 +41,8 @@ impl Layout {
         let mut program = Program::new(&self.root, agent_id, "agent");
         program.arg("--agent-id", agent_id);
         program.arg("--data-dir", self.root.join(agent_id).display());
+        // A flag, because the shell in which a user restarts it may have another cluster's SANDKEEPER_SERVERS.
+        program.arg("--servers", self.servers().join(","));
         // The user's file stays a file of its own, so that errors name its lines and SIGHUP reads it again.
         program.pass_settings_with("--dev-config");
         if let Some(file) = &self.args.agent_file {
@@ -54,7 +56,6 @@ impl Layout {
             .settings
             .extend(self.args.site.agent_settings(&self.root.join(TRUSTED), self.args.agent.network_nat));
         program.set_all(self.args.virtual_machines.settings());
-        program.set("servers", self.servers().join(","));
         program.set("runtime", self.isolation.runtime());
         if self.isolation.is_mixed() && !self.args.file_sets("host_programs") {
             program.set("host_programs", true);
@@ -77,7 +78,7 @@ impl Layout {
         self.args.volumes.configure_agent(agent);
     }
 
-    /// Replaces the cluster's subnet by the agent's share of it, and adds the proxy.
+    /// Adds the agent's share of the subnet, and the proxy.
     fn add_network(&self, agent: &mut Program) {
         let index = self.agents.iter().position(|name| *name == agent.name);
         let Some(subnet) = index.and_then(|index| self.networks.get(index)) else { return };

@@ -80,7 +80,7 @@ async fn feed(typed: Option<Typed>, input: &ExecInput) -> CliError {
 
 /// The signals that are forwarded to the command.
 struct Signals {
-    stop_signals: [(Signal, SignalKind); 3],
+    terminating: [(Signal, SignalKind); 3],
     others: [(Signal, SignalKind); 2],
     hangup: Hangup,
     resized: Signal,
@@ -90,7 +90,7 @@ impl Signals {
     fn listen() -> Result<Self, CliError> {
         let on = |kind: SignalKind| signal(kind).map(|signal| (signal, kind));
         Ok(Self {
-            stop_signals: [
+            terminating: [
                 on(SignalKind::interrupt())?,
                 on(SignalKind::terminate())?,
                 on(SignalKind::quit())?,
@@ -105,7 +105,7 @@ impl Signals {
     async fn forward(mut self, input: &ExecInput, has_terminal: bool) -> CliError {
         let mut stops = 0;
         loop {
-            let [(int, int_kind), (term, term_kind), (quit, quit_kind)] = &mut self.stop_signals;
+            let [(int, int_kind), (term, term_kind), (quit, quit_kind)] = &mut self.terminating;
             let [(usr1, usr1_kind), (usr2, usr2_kind)] = &mut self.others;
             let (kind, is_stop) = tokio::select! {
                 _ = int.recv() => (*int_kind, true),

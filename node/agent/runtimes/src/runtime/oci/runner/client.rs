@@ -53,6 +53,7 @@ pub struct Completed {
     /// The files to collect, by path.
     pub files: Vec<(String, File)>,
 }
+
 /// A runner. It exits when this is dropped.
 pub struct Runner<'a> {
     socket: UnixStream,

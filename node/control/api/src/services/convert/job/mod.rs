@@ -86,7 +86,7 @@ fn input(fields: &mut Fields, mut wire: v1::JobTask) -> JobInput {
     let mut input = JobInput::default();
     options::fill_defaults(&mut wire);
     input.command = take(&mut wire.command);
-    input.user = wire.user.clone();
+    input.user.clone_from(&wire.user);
     input.time_limit = nanos_or(wire.time_limit, 0);
     input.output_limit = wire.output_limit;
     if options::are_needed(&wire) {
