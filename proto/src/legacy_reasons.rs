@@ -8,7 +8,7 @@ pub fn sandbox_cause(sandbox: &v1::Sandbox) -> SandboxCause {
     sent_or_translated(sandbox.cause(), &sandbox.reason)
 }
 
-/// What the reason of an agent's report describes.
+/// The cause in an agent's report. If the report has none, the cause is derived from its reason.
 pub fn report_cause(report: &v1::SandboxReport) -> SandboxCause {
     sent_or_translated(report.cause(), &report.reason)
 }

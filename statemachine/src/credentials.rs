@@ -104,7 +104,7 @@ impl State {
         self.host_access(sandbox).check(principal, &sandbox.spec.name)
     }
 
-    /// What a sandbox has of its host.
+    /// A sandbox's access to its host.
     pub fn host_access(&self, sandbox: &Sandbox) -> HostAccess {
         let template = &sandbox.spec.template;
         let held = &sandbox.status.held;
@@ -128,7 +128,7 @@ impl State {
     }
 }
 
-/// What a sandbox has of its host. Entering it needs a grant for each.
+/// A sandbox's access to its host. Entering the sandbox needs a grant for each kind of access.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct HostAccess {

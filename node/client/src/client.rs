@@ -62,7 +62,7 @@ pub(crate) struct KnownVersion {
 
 /// How to make a call that may wait for an upload.
 pub(crate) struct UploadPolicy {
-    /// It has the deadline for that call.
+    /// A client with the deadline for that call.
     pub(crate) client: Client,
     pub(crate) kind: Kind,
 }

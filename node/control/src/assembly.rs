@@ -32,7 +32,7 @@ use crate::link::Link;
 /// The tasks whose end stops the node, each with the message of its failure.
 pub(crate) type Servers = JoinSet<Result<(), String>>;
 
-/// What the parts share.
+/// The handles that the components of a control node share.
 pub(crate) struct Assembly<'a> {
     pub(crate) config: &'a Config,
     pub(crate) raft: &'a RaftNode,

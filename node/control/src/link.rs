@@ -31,7 +31,7 @@ enum Path {
     Agent(Arc<Session>),
 }
 
-/// What the probes need of a node.
+/// The handles that a node needs to probe its network link and pace bulk data.
 pub(crate) struct Link {
     pub(crate) raft: RaftNode,
     pub(crate) sessions: Sessions,

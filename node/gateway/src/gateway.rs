@@ -31,7 +31,7 @@ const RULES_CACHED_FOR: Duration = Duration::from_secs(1);
 #[derive(Clone)]
 pub struct Gateway(Arc<Shared>);
 
-/// What does not change during the life of a sandbox.
+/// The properties of a sandbox that never change during its life.
 #[derive(Clone)]
 pub(crate) struct SandboxFacts {
     pub namespace: String,

@@ -13,7 +13,7 @@ use crate::certificate::{CertificateInfo, certificates_from_pem};
 use crate::error::Error;
 use crate::keys::{generate_key, parse_key, random};
 
-/// It cannot be replaced while a sandbox trusts it.
+/// The lifetime of the authority, which cannot be replaced while a sandbox trusts it.
 const LIFETIME: Duration = Duration::from_hours(20 * 365 * 24);
 /// The clock of a sandbox may be behind.
 const BACKDATING: Duration = Duration::from_hours(24);

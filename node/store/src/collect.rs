@@ -92,7 +92,7 @@ enum Root {
 /// A referenced manifest that is missing or damaged.
 struct LostManifest {
     id: ObjectId,
-    /// It refers to no upload that is dated later.
+    /// The latest time of an upload that the manifest may refer to.
     horizon: i64,
 }
 

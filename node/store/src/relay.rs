@@ -12,7 +12,7 @@ use crate::error::Error;
 /// The most names in one call of [`Relay::sizes`].
 pub(crate) const MAX_NAMES: usize = 1_024;
 
-/// What relayed requests are for.
+/// The store and the checkpoint that relayed requests apply to.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Scope {
@@ -27,7 +27,7 @@ pub struct Scope {
 pub struct Checked {
     /// The agent may read and repair it.
     pub readable: bool,
-    /// What the store lacks of it. The packs were not read.
+    /// A description of the checkpoint's missing data, if any. The packs were not read.
     pub damage: Option<String>,
 }
 

@@ -62,7 +62,7 @@ struct Shared {
 
 #[derive(Debug)]
 struct Counts {
-    /// What is free outside the reserve.
+    /// The free units outside the reserve.
     free: usize,
     free_reserve: usize,
     held: HashMap<Arc<str>, usize>,

@@ -111,7 +111,7 @@ pub enum EgressEvent {
         namespace: Label,
         /// The rules.
         rules: Arc<EgressRules>,
-        /// It had sandboxes and no policy. They become [governed](crate::EgressOptions::governed).
+        /// The namespace had sandboxes and no policy. They become [governed](crate::EgressOptions::governed).
         governs_existing: bool,
     },
     /// A namespace has no policy any more.

@@ -184,7 +184,7 @@ impl TokenProof {
         Self(*blake3::hash(secret.as_bytes()).as_bytes())
     }
 
-    /// What the state records of the token.
+    /// The token's hash, which the state stores.
     pub fn hash(&self) -> Digest {
         Digest(*blake3::hash(&self.0).as_bytes())
     }

@@ -66,7 +66,7 @@ pub struct RulesChange {
     pub runtime_class: Option<Option<SmolStr>>,
 }
 
-/// What gateways give the templates and sandboxes that E2B's SDKs create, which have no options for these.
+/// The defaults that gateways apply to templates and sandboxes created by E2B's SDKs, which lack these options.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct SdkDefaults {

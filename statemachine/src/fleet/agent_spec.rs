@@ -70,8 +70,8 @@ impl AgentSpec {
             && self.effective_capabilities().missing(shape).is_none()
     }
 
-    /// What a sandbox that requests `resources` takes of this agent. That is the request itself, except that a virtual machine
-    /// without a memory limit gets a default size.
+    /// The resources that a sandbox uses on this agent if it requests `resources`. They equal the request, except that
+    /// a virtual machine without a memory limit gets a default size.
     pub fn taken_by(&self, resources: Resources) -> Resources {
         if resources.memory_bytes == 0 && self.runs_virtual_machines() {
             return Resources { memory_bytes: DEFAULT_VM_MEMORY_BYTES, ..resources };

@@ -40,7 +40,7 @@ pub enum BuildProgress {
     Finished(Timestamp, BuildResult),
 }
 
-/// What only an unfinished build needs.
+/// The inputs of a build, which are needed only until it finishes.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct BuildInput {

@@ -25,7 +25,7 @@ pub(super) enum Misfit {
     Disk,
     Pinned,
     Held,
-    /// It has everything else, but would have to download a volume and is not known to reach the store.
+    /// The agent fits otherwise, but would have to download a volume and is not known to reach the store.
     Store,
 }
 

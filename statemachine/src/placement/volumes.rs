@@ -6,7 +6,7 @@ use crate::state::{Agent, State, Volume};
 use crate::values::ids::AgentId;
 use crate::volume::{MAX_PINNED_VOLUMES, SavedMemory, VolumeKind};
 
-/// What some volumes take of an agent, which limits both their size and their number.
+/// The total size and the number of some volumes. An agent limits both.
 #[derive(Clone, Copy, Default)]
 pub(super) struct VolumeSpace {
     pub bytes: u64,

@@ -16,7 +16,7 @@ pub struct HostDir {
     pub name: Label,
     /// The namespaces whose sandboxes may mount it.
     pub namespaces: BTreeSet<Label>,
-    /// They may change its files.
+    /// Those sandboxes may change the directory's files.
     pub writable: bool,
 }
 

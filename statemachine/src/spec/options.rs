@@ -75,7 +75,7 @@ pub struct ImageMount {
     pub name: String,
     /// The mount path.
     pub path: String,
-    /// What the name stands for. The decider fills this in.
+    /// The cluster image that `name` resolves to. The decider fills this in.
     pub image: Option<ClusterImage>,
 }
 

@@ -27,7 +27,7 @@ pub struct Drain {
 pub(crate) enum Leave {
     /// Its next generation goes to another agent.
     Move,
-    /// It is waited for. At the deadline it is terminated, or stopped if it keeps its files.
+    /// The drain waits for the sandbox. At the deadline the sandbox is terminated, or stopped if it keeps its files.
     End,
 }
 

@@ -126,7 +126,7 @@ impl State {
         self.layers.readable.get(agent).into_iter().flatten().map(|id| self.indexed_sandbox(id))
     }
 
-    /// It changes whenever the kept layers among [`Self::layers_on`] do.
+    /// A version that changes whenever the kept layers among [`Self::layers_on`] change.
     pub fn layer_version(&self, agent: &AgentId) -> LayerVersion {
         LayerVersion(self.layers.readable.get(agent).cloned())
     }

@@ -34,8 +34,8 @@ pub(crate) struct Need {
 pub(crate) enum Undo {
     /// The sandbox is [provisional](crate::Status::is_provisional).
     Remove,
-    /// It is stopped again, and keeps its saved memory.
+    /// The sandbox is stopped again, and keeps its saved memory.
     Stop,
-    /// It was idle, and is stopped again with its saved memory. Its next use wakes it.
+    /// The sandbox was idle, and is stopped again with its saved memory. Its next use wakes it.
     Idle,
 }

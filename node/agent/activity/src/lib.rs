@@ -53,9 +53,10 @@ use sandkeeper_agent_settings::AgentConfig;
 const DIRECTORY: &str = "activity";
 /// How much of a log is kept.
 const LOG_BYTES: u64 = 64 << 10;
-/// What all sandboxes that are gone may take. A file counts in units, which bounds the number of files.
+/// The disk budget for the activity of removed sandboxes. File sizes are rounded up to [`UNIT_BYTES`], which bounds the
+/// number of files.
 const RETAINED_BYTES: u64 = 1 << 30;
-/// What they keep even when the disk is full, so that a sandbox cannot erase recent activity by filling it.
+/// The minimum of that budget, even on a full disk, so that a sandbox cannot erase recent activity by filling it.
 const MIN_RETAINED_BYTES: u64 = 16 << 20;
 const UNIT_BYTES: u64 = 16 << 10;
 /// The bounds of the time between two sweeps.

@@ -32,7 +32,7 @@ pub struct HostDir {
     pub path: PathBuf,
     /// The namespaces whose sandboxes may mount it.
     pub namespaces: BTreeSet<String>,
-    /// They may change its files.
+    /// Whether sandboxes may change its files.
     pub writable: bool,
     /// A container's user acts as the directory's owner.
     pub as_owner: bool,

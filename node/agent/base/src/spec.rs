@@ -43,10 +43,10 @@ pub struct SandboxSpec {
     /// The store's name of the cluster image that `image` stands for.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cluster_image: Option<String>,
-    /// It continues with the writable layer that this generation has created.
+    /// The generation that created the writable layer which the sandbox reuses.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub layer_generation: Option<u64>,
-    /// It has no files, and runs only the steps of a build.
+    /// Whether this is a build sandbox, which has no files and runs only the steps of a build.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub build: bool,
     /// The program and its first arguments.

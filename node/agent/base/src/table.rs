@@ -168,7 +168,7 @@ pub enum Phase {
         exit_code: Option<i32>,
         /// How it ended, for users.
         reason: String,
-        /// It has exited because it was saved.
+        /// The saved memory, if the workload exited because it was saved.
         saved_memory: Option<SavedMemory>,
     },
     /// It could not be started, and nothing of it is left. The record stays until it is terminated, so that every

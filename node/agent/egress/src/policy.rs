@@ -65,7 +65,7 @@ impl Refusal {
     }
 }
 
-/// What a connection is for. The address is unknown if an upstream proxy resolves the name.
+/// The target of a connection. The address is unknown if an upstream proxy resolves the name.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Destination {
     pub name: Option<Name>,
@@ -102,7 +102,7 @@ impl Policy {
         !self.hosts.is_empty() || rules.any(|rule| matches!(rule, Rule::Name(_)))
     }
 
-    /// What applies to packets that bypass the proxy. A packet must pass each item.
+    /// Returns the IPv4 rules for packets that bypass the proxy. A packet must pass each item.
     pub fn networks(&self) -> impl Iterator<Item = NetworkRules> {
         let networks = |rules: &[Rule]| {
             let ipv4 = rules.iter().filter_map(|rule| match rule {

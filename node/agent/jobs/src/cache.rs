@@ -24,7 +24,7 @@ use tempfile::{NamedTempFile, TempPath};
 use tokio::sync::OnceCell;
 use tokio_util::sync::CancellationToken;
 
-/// What the smallest blob counts. This bounds the number of entries.
+/// The minimum size that a blob counts as in the cache. This bounds the number of entries.
 const MIN_BYTES: u64 = 256 << 10;
 /// How many messages of a download are written at once: about 4 MiB.
 const BATCH_MESSAGES: usize = 64;

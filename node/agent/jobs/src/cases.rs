@@ -100,7 +100,7 @@ struct Judge<'a> {
     budget: Budget,
     /// An earlier case was accepted, so the checker works.
     has_accepted: bool,
-    /// What cases share, by their `test_id`.
+    /// Cached results by `test_id`, so that cases with the same test run it only once.
     tests: HashMap<u32, Judged>,
 }
 

@@ -7,7 +7,7 @@ use sandkeeper_proto::v1::{self, CaseStatus, CheckerStyle, GroupScoring};
 /// A checker prints its points with few digits, so this share of a case's points counts as all of them.
 const FULL: f64 = 1.0 - 1e-9;
 
-/// What a checker gives for a case.
+/// The score that a checker awards for a case.
 #[derive(Clone, Copy)]
 pub(super) enum Award {
     Points(f64),

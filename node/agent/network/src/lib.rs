@@ -152,7 +152,7 @@ pub struct Networks {
 /// The state of one sandbox's network. Its lock is held during changes.
 #[derive(Debug, Default)]
 struct NetworkState {
-    /// It is known to exist.
+    /// Whether the network is known to exist.
     attached: bool,
     /// It is linked to the bridge.
     is_connected: bool,

@@ -48,7 +48,7 @@ fn is_supported(rule: &str) -> bool {
     nft(&format!("table ip probe {{ chain probe {{ {rule}; }}; }}\ndelete table ip probe\n")).is_ok()
 }
 
-/// What decides about a sandbox's packets.
+/// The settings of a sandbox's packet filter.
 pub(super) struct Filter {
     pub(super) policy: Arc<Policy>,
     /// Whether its web traffic is for the upstream proxy, even if the policy needs no proxy.
@@ -85,7 +85,8 @@ pub(super) fn probe() -> io::Result<()> {
     nft(&source_check("lo", Ipv4Addr::LOCALHOST))
 }
 
-/// What is missing cannot be deleted, so it is created first.
+/// Returns the nftables script that removes a sandbox's filter. Deleting a missing object fails, so the script creates
+/// each one first.
 fn removal(address: Ipv4Addr) -> String {
     let link = plan::link_name(address);
     format!(

@@ -26,7 +26,7 @@ const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
 enum Message {
     Line(String),
-    /// It is dropped once the earlier lines are written.
+    /// A flush request. Its sender is dropped once the earlier lines are written.
     Flush(SyncSender<()>),
 }
 

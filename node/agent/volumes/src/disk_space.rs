@@ -13,7 +13,8 @@ pub const MIB: u64 = 1 << 20;
 /// The inodes that images and builds leave free.
 pub const INODES_LEFT: u64 = 4_096;
 
-/// What happens when less than a level is free. On a large disk, they are reached in this order.
+/// A threshold of free disk space. Each variant says what happens below it. On a large disk, the thresholds are reached
+/// in this order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Level {
     /// Cached copies of volumes and ready pools are deleted.

@@ -91,7 +91,7 @@ impl Capture {
     }
 }
 
-/// What a snapshot is uploaded as.
+/// The identity and parent of the checkpoint that a snapshot is uploaded as.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Purpose {
     pub cluster_id: String,
@@ -213,7 +213,7 @@ pub(crate) enum Outcome {
         checkpoint: Option<Checkpoint>,
         /// The snapshot has become a checkpoint image.
         kept: bool,
-        /// What the store lacks of the parent.
+        /// A description of the parent checkpoint's damage in the store, if any.
         parent_damage: Option<String>,
     },
     /// `None` if the checkpoint is intact.

@@ -38,7 +38,7 @@ static WIDE_TASKS: Semaphore = Semaphore::const_new(64);
 /// An output, and the position after it.
 pub(super) type Delivered = Result<(Output, Position), ClientError>;
 
-/// What connects a driver to the program.
+/// The channels between a task's driver and the calling program.
 pub(super) struct Channels {
     pub(super) inputs: mpsc::Receiver<v1::ExecInput>,
     /// The window bounds it.
@@ -49,7 +49,7 @@ pub(super) struct Channels {
     pub(super) end_closes_stdin: bool,
     /// The program needs `StdinTaken`.
     pub(super) counts_stdin: bool,
-    /// What the other end has added to the windows for input.
+    /// The bytes that the remote end has added to the input windows.
     pub(super) extra_window: Arc<AtomicUsize>,
     /// Held until the task has ended or is closed.
     pub(super) running: Option<TaskTrackerToken>,
@@ -78,7 +78,7 @@ enum End {
     Finished,
     Dropped,
     Broken,
-    /// It may only be slow.
+    /// A ping timed out. The call may only be slow.
     Silent,
 }
 

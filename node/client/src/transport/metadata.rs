@@ -36,7 +36,7 @@ type Sent = Result<http::Response<Body>, tonic::transport::Error>;
 /// The metadata of one multiplexed write.
 pub(crate) struct WriteMetadata {
     pub(crate) entries: BTreeMap<String, String>,
-    /// What the [`WriteHook`] has returned.
+    /// The callback that the [`WriteHook`] returned. It receives the status code.
     pub(crate) finish: Option<Finish>,
 }
 

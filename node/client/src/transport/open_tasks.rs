@@ -16,7 +16,7 @@ pub(crate) struct OpenTasks {
     running: TaskTracker,
 }
 
-/// What ties one task to [`OpenTasks`].
+/// One task's registration in [`OpenTasks`].
 pub(crate) struct Registration {
     /// The signal to close the task.
     pub(crate) closing: CancellationToken,

@@ -15,7 +15,7 @@ const MAX_STARTS: usize = 4_096;
 /// A start that comes later than this has no trace.
 const MAX_WAIT: Duration = Duration::from_mins(10);
 
-/// It is global because the exporter of traces is.
+/// The remembered starts. They are global because the trace exporter is global.
 static STARTS: LazyLock<Mutex<Starts>> = LazyLock::new(Mutex::default);
 
 #[derive(Default)]

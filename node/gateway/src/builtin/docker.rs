@@ -7,7 +7,7 @@ use sandkeeper_client::v1::{self, probe::Check};
 use super::provision::{self, HELPER};
 
 const SCRIPT: &str = "/usr/local/bin/with-docker";
-/// What `service docker` runs. It replaces that of the package.
+/// The init script that `service docker` runs. It replaces the package's script.
 const INIT_SCRIPT: &str = "/etc/init.d/docker";
 /// Enough for the daemon, a build and a few services.
 const MEMORY_BYTES: i64 = 2 << 30;

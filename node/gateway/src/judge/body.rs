@@ -20,7 +20,7 @@ use crate::request::extract::{Json, MAX_BODY_BYTES, count_values, parse_json, re
 const MEMORY_PER_BODY: usize = 5;
 /// A parsed value takes far more memory than its JSON. A valid job has fewer.
 const MAX_VALUES: usize = 65_536;
-/// What a full result counts if its size is unknown.
+/// The bytes that admission control reserves for a full result of unknown size.
 const FULL_RESULT_BYTES: usize = 32 << 20;
 
 /// Reads a new job. Its request id and namespace are left empty.

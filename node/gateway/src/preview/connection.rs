@@ -41,7 +41,7 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 const LISTEN_TIMEOUT: Duration = Duration::from_secs(15);
 const LISTEN_INTERVAL: Duration = Duration::from_millis(200);
 
-/// What a connection holds of the limits on previews.
+/// The permits that a connection holds against the limits on previews.
 pub(super) type Slots = Vec<OwnedSemaphorePermit>;
 
 /// An open connection. Dropping it closes the connection after the current response.
@@ -51,7 +51,7 @@ pub(super) struct Connection {
     pub is_reused: bool,
     /// The stream owns them, because it may outlive this.
     slots: Weak<Mutex<Slots>>,
-    /// It does not keep the stream open.
+    /// A weak sender, so that it does not keep the stream open.
     reports: mpsc::WeakSender<CellReport>,
     /// Cancelled when the stream has ended.
     ended: CancellationToken,
@@ -161,7 +161,7 @@ async fn drain_after(event: impl Future<Output = ()>) {
     sleep(DRAIN_TIMEOUT).await;
 }
 
-/// What goes to the sandbox.
+/// The bytes and cell reports to send to the sandbox.
 struct Outgoing {
     bytes: DuplexStream,
     reports: mpsc::Receiver<CellReport>,

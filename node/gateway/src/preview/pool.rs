@@ -26,7 +26,8 @@ use super::connection::{Connection, Slots};
 use crate::error::ApiError;
 use crate::gateway::Gateway;
 
-/// It admits 1,000 anonymous visitors to one sandbox, and leaves 1,000 of the default `user_streams` for commands.
+/// The default of `preview_connections`. A sandbox gets 3/4 of it, and its anonymous visitors 7/8 of that, or about 1,000.
+/// It leaves 1,000 of the default `user_streams` for commands.
 const DEFAULT_PER_NAMESPACE: u16 = 1_536;
 /// The most requests of a namespace that wait for a slot. Anonymous ones have a queue of their own.
 const MAX_QUEUED: usize = 1_024;
@@ -87,6 +88,7 @@ impl Limit {
             slot
         } else {
             let _queued = queue.try_acquire().map_err(|_| self.full())?;
+            // A slot that was taken recently suggests a burst of short requests, which is worth a longer wait.
             let deadline = *self.last_taken.lock() + LONGEST_WAIT;
             let deadline = deadline.clamp(began + SHORTEST_WAIT, began + LONGEST_WAIT);
             let acquired = timeout_at(deadline, Arc::clone(&self.free).acquire_owned()).await;
@@ -105,6 +107,7 @@ impl Limit {
 /// What the sandboxes of a namespace share.
 struct Namespace {
     limits: Limits,
+    /// Slots for operators, in addition to the limits.
     reserve: Arc<Semaphore>,
     queue: Semaphore,
     public_queue: Semaphore,
@@ -196,8 +199,8 @@ impl Pool {
             if connection.sender.is_closed() {
                 continue;
             }
-            let has_swapped = connection.swap_slots(slots);
-            if has_swapped {
+            let is_open = connection.swap_slots(slots);
+            if is_open {
                 return Some(connection);
             }
         }
@@ -221,8 +224,8 @@ impl Pool {
             if connection.sender.ready().await.is_err() {
                 return;
             }
-            let has_swapped = connection.swap_slots(&mut slots);
-            if !has_swapped {
+            let is_open = connection.swap_slots(&mut slots);
+            if !is_open {
                 return;
             }
             connection.is_reused = true;

@@ -29,7 +29,7 @@ fn origin_of(url: &str) -> Option<Origin> {
 /// The page that made a browser send a request.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Sender {
-    /// It is not listed, or there is none.
+    /// The page is not listed, or no page caused the request.
     Other,
     /// A listed page calls the preview. The value is the request's `Origin`.
     Caller(HeaderValue),

@@ -25,7 +25,7 @@ pub(crate) const VERDICT_MODES: [&str; 4] = ["worst_error", "no_errors", "first_
 pub(crate) const ANY_ACCEPTED: &str = "accept_if_any_accepted";
 pub(crate) const IGNORE_SAMPLE: &str = "ignore_sample";
 
-/// What the package's grader has made of each question. A question is a line with its arguments, and then its input.
+/// The result of the package's grader for each question. A question is a line with its arguments, and then its input.
 pub type Answers = BTreeMap<String, Result<Grade, GraderFailure>>;
 
 /// Why the package's grader has given no grade.

@@ -96,7 +96,7 @@ async fn default_quota(admin: &Client) -> Result<Vec<&'static str>, CliError> {
     Ok(lines)
 }
 
-/// What is set, and what that rules out. `of_cluster` is from [`cluster()`].
+/// Describes the hardening settings and their restrictions. `of_cluster` is from [`cluster()`].
 pub fn report(choices: &Choices, of_cluster: &[&str]) -> String {
     let mut lines = vec!["This machine is hardened:"];
     if choices.role.has_agent() {

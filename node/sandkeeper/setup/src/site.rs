@@ -56,7 +56,7 @@ fn mirror(text: &str) -> Result<String, ParseError> {
     Ok(text.to_owned())
 }
 
-/// What the flags and their files say. An empty text is unset.
+/// The network and agent settings from the flags and their files. An empty string means unset.
 #[derive(Clone, Debug, Default, Deserialize, PartialEq, Serialize)]
 #[serde(default)]
 pub struct Site {

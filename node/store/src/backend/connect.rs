@@ -15,7 +15,7 @@ use object_store::prefix::PrefixStore;
 use object_store::{BackoffConfig, ClientConfigKey, ClientOptions, ObjectStore, RetryConfig};
 use sandkeeper_transport::tls::self_signed_servers;
 
-use super::credentials::named;
+use super::credentials::with_clear_errors;
 use crate::store_url::{Location, Service};
 
 /// The variables that supply keys for each service.
@@ -86,7 +86,7 @@ fn bucket_client(service: &Service, bucket: &str, environment: &[(String, String
             builder = builder.with_bucket_name(bucket);
             if !has_keys {
                 // Only a built client reveals the provider that the builder has chosen.
-                let credentials = named(builder.clone().build()?.credentials(), S3_KEYS);
+                let credentials = with_clear_errors(builder.clone().build()?.credentials(), S3_KEYS);
                 builder = builder.with_credentials(credentials);
             }
             Ok(Arc::new(builder.build()?))
@@ -95,7 +95,7 @@ fn bucket_client(service: &Service, bucket: &str, environment: &[(String, String
             let builder = GoogleCloudStorageBuilder::new().with_client_options(options).with_retry(retry);
             let builder = configure(builder, GoogleCloudStorageBuilder::with_config, "GOOGLE_", environment);
             let builder = builder.with_bucket_name(bucket);
-            let credentials = named(builder.clone().build()?.credentials(), GOOGLE_KEYS);
+            let credentials = with_clear_errors(builder.clone().build()?.credentials(), GOOGLE_KEYS);
             Ok(Arc::new(builder.with_credentials(credentials).build()?))
         }
         Service::Azure => {
@@ -105,7 +105,7 @@ fn bucket_client(service: &Service, bucket: &str, environment: &[(String, String
                 .with_retry(retry);
             let builder = configure(builder, MicrosoftAzureBuilder::with_config, "AZURE_", environment);
             let builder = builder.with_container_name(bucket);
-            let credentials = named(builder.clone().build()?.credentials(), AZURE_KEYS);
+            let credentials = with_clear_errors(builder.clone().build()?.credentials(), AZURE_KEYS);
             Ok(Arc::new(builder.with_credentials(credentials).build()?))
         }
     }
@@ -118,7 +118,7 @@ struct Connector;
 impl HttpConnector for Connector {
     fn connect(&self, options: &ClientOptions) -> object_store::Result<HttpClient> {
         let value = |key| options.get_config_value(&key);
-        // These options keep their meaning: plain HTTP, no verification, and a proxy of the store's own.
+        // The client below would ignore a proxy, plain HTTP and disabled verification, so those get the default client.
         let is_special = value(ClientConfigKey::ProxyUrl).is_some()
             || [ClientConfigKey::AllowHttp, ClientConfigKey::AllowInvalidCertificates]
                 .into_iter()

@@ -12,7 +12,10 @@ use crate::error::cause;
 type Provider<C> = Arc<dyn CredentialProvider<Credential = C>>;
 
 /// Wraps a provider so that its errors name credentials, and the `variables` that supply keys.
-pub(crate) fn named<C: Debug + 'static>(provider: &Provider<C>, variables: &'static str) -> Provider<C> {
+pub(crate) fn with_clear_errors<C: Debug + 'static>(
+    provider: &Provider<C>,
+    variables: &'static str,
+) -> Provider<C> {
     Arc::new(Named { provider: Arc::clone(provider), variables })
 }
 

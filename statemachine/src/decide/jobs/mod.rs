@@ -30,7 +30,7 @@ const DELETED_AT_ONCE: usize = 256;
 const DEFAULT_CASE_MEMORY: u64 = 256 << 20;
 /// The memory for the files of a job with cases, including those that its compiler leaves.
 const FILES_MEMORY: u64 = 256 << 20;
-/// What a result may have beyond its reservation: the signal of a job without options.
+/// The bytes by which a result may exceed its reservation, to hold the signal of a job without options.
 const SIGNAL_BYTES: usize = 16;
 
 impl Draft {

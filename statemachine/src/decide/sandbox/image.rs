@@ -51,7 +51,7 @@ impl Draft {
         Err(Rejection::FailedPrecondition(format!("cannot change the image of {name}: {why}")))
     }
 
-    /// What a sandbox was asked to keep, and can keep only with its present image.
+    /// Describes the data that a sandbox was asked to keep, and would lose if its image changed.
     fn kept_on_image(&self, sandbox: &Sandbox) -> Option<&'static str> {
         let state = self.state();
         if self.disk_of_sandbox(sandbox).is_some() {

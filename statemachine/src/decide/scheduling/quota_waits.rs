@@ -38,7 +38,7 @@ pub(in crate::decide) struct QuotaWait {
 }
 
 impl State {
-    /// What a new sandbox with this spec needs. Its volumes must exist.
+    /// The quota that a new sandbox with this spec needs. Its volumes must exist.
     fn need_of(&self, spec: &SharedSpec) -> Need {
         let owned = spec.mounts().iter().filter(|mount| mount.kind != VolumeKind::Named);
         let sizes = owned.filter_map(|mount| Some(self.volume(&mount.volume)?.size_bytes));

@@ -105,7 +105,7 @@ impl State {
         })
     }
 
-    /// What can be removed now. Removing it may turn more into garbage.
+    /// The catalog items that can be removed now. Removing them may turn more items into garbage.
     pub(crate) fn garbage(&self, namespace: &Label, now: Timestamp, older_than: Option<i64>) -> Vec<&Item> {
         let records = || self.catalog_from(namespace, Bound::Unbounded);
         let ago = |usual: i64| now.plus(older_than.unwrap_or(usual).saturating_neg());

@@ -248,7 +248,7 @@ impl State {
         self.image_at(namespace, &ItemKey::Tag(name.clone())).or_else(|| self.shared_image(&name))
     }
 
-    /// What a spec records for [`Self::find_image`].
+    /// The result of [`Self::find_image`], as the namespace and digest that a spec records.
     pub(crate) fn resolve_image(&self, namespace: &Label, reference: &str) -> Option<Box<ClusterImage>> {
         let found = self.find_image(namespace, reference)?;
         Some(Box::new(ClusterImage { namespace: found.namespace.clone(), digest: found.content.digest }))

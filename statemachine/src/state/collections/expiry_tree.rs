@@ -77,7 +77,7 @@ struct Leaf<T> {
     decoded: OnceLock<Box<[T]>>,
 }
 
-/// It has at least two children, all of the same height.
+/// An inner node of the tree. It has at least two children, all of the same height.
 #[derive(Clone, Debug)]
 struct Branch<T> {
     /// The lower bound of each child after the first. These rarely change, so copies share them.

@@ -21,9 +21,9 @@ use crate::limits::MAX_REASON_BYTES;
 use crate::values::ids::{Digest, Label, SandboxId, SandboxName, Timestamp};
 use crate::version::JOB_COUNT_SINCE;
 
-/// What a job takes beside its input or output, including the text of an error.
+/// The memory overhead of a job in addition to its input or output, including the text of an error.
 const RECORD_BYTES: usize = MAX_REASON_BYTES + 512;
-/// What a job that has finished without an error takes beside its output.
+/// The memory overhead of a job that has finished without an error, in addition to its output.
 const FINISHED_BYTES: usize = 768;
 
 /// One command that runs at most once, in a sandbox of its own.

@@ -15,7 +15,7 @@ use crate::values::ids::{Digest, Label, Revision, StreamKey, Timestamp};
 pub struct StreamClient {
     /// The revision of the event that opened its newest stream. Requests from earlier streams are rejected.
     pub opened: Revision,
-    /// It has the responses for all lower sequences, and will never resend them.
+    /// The client has the responses for all lower sequences, and will never resend those requests.
     pub acknowledged_below: u64,
     /// When the record expires, unless the stream is reopened or kept alive.
     pub ends: Timestamp,

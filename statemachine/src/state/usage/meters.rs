@@ -22,12 +22,12 @@ pub const USAGE_HOUR: i64 = HOUR;
 pub const USAGE_DAY: i64 = DAY;
 /// Usage is kept by the hour for this many days. Applying depends on it, so a change needs a cluster version.
 pub const USAGE_HOURLY_DAYS: i64 = 8;
-/// It is kept by the day for this many, which covers the same month of the year before.
+/// Usage is kept by the day for this many days, which covers the same month of the year before.
 const USAGE_DAYS: i64 = 400;
 /// A pause between events after which a new line starts. It bounds the lines of an hour to 13.
 const LONG_GAP: i64 = USAGE_HOUR / 12;
 
-/// What a namespace has held in a period, multiplied by the nanoseconds for which it has held it.
+/// The resources that a namespace has held in a period, multiplied by the nanoseconds for which it held them.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Consumption {
@@ -136,7 +136,7 @@ impl State {
         (round(since, false), round(until, true))
     }
 
-    /// What a namespace has held in a period whose ends [`Self::usage_period`] would leave as they are.
+    /// A namespace's consumption in a period. The period must already be rounded as by [`Self::usage_period`].
     pub fn consumption(&self, namespace: &Label, since: Timestamp, until: Timestamp) -> Consumption {
         let [start, end] = [since, until].map(|time| self.nearest_reading(time));
         let total = |time: Timestamp| {

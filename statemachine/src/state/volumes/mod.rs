@@ -82,11 +82,11 @@ fn age_entry(volume: &Volume, pin: &Pin) -> (Timestamp, VolumeId) {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct DiskCapacity {
-    /// What is declared.
+    /// The declared disk space.
     pub total: u64,
     /// The sum of the sizes of the pinned volumes.
     pub allocated: u64,
-    /// What is left. For the fleet, only agents that are READY and not cordoned count.
+    /// The remaining disk space. For the fleet, only agents that are READY and not cordoned count.
     pub free: u64,
     /// The number of pinned volumes.
     pub volumes: usize,

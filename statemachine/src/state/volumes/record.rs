@@ -74,7 +74,7 @@ pub struct Pin {
     pub used: bool,
 }
 
-/// What an offer changes.
+/// The changes that a [`CheckpointOffer`] makes to a volume.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct OfferEffect {
     pub checkpoint: Option<Checkpoint>,

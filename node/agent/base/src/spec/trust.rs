@@ -56,7 +56,8 @@ impl SandboxSpec {
         self.variables().any(|(given, _)| given == name)
     }
 
-    /// What its bundle is made from. `of_image`: the image's variables, as `NAME=VALUE`. Blocks if it has an authority.
+    /// Returns the inputs of the sandbox's CA bundle. `of_image`: the image's variables, as `NAME=VALUE`. Blocks if the
+    /// sandbox has an `authority`.
     pub fn trust(&self, of_image: &[String]) -> Option<Trust> {
         let trust = self.trust_without_host(of_image)?;
         let mut of_host = Vec::new();

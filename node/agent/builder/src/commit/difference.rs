@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use crate::files::{Change, Kind, Stamp};
 
-/// What is remembered of a [`Change`].
+/// The entry for a [`Change`] in the index of a commit.
 pub(super) struct Known {
     pub(super) path: PathBuf,
     pub(super) kind: Kind,

@@ -1,8 +1,8 @@
-//! Remembers the commits of one writable layer.
+//! Remembers the commits of one writable layer. A *commit* adds the container's changed files to its image as a layer.
 //!
 //! ```text
 //! history.json   the layers that they have added
-//! <hash>         the list of changes as of one of those layers
+//! <hash>         an *index*: the list of changes as of one of those layers
 //! ```
 //! It is only a cache. Whatever is missing or damaged makes the next commit larger.
 
@@ -20,7 +20,7 @@ use crate::host::Descriptor;
 
 const RECORD: &str = "history.json";
 const VERSION: u32 = 1;
-/// A list has the position of each entry's kind in this one.
+/// An index stores the kind of a change as its position in this array.
 const KINDS: [Kind; 4] = [Kind::File, Kind::Directory, Kind::OpaqueDirectory, Kind::Whiteout];
 
 /// The earlier commits of a container. The default has none, and is not stored.
@@ -38,6 +38,7 @@ struct Record {
     steps: Vec<Step>,
 }
 
+/// One commit.
 #[derive(Debug, Serialize, Deserialize)]
 struct Step {
     layer: Layer,

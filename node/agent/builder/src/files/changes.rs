@@ -26,7 +26,7 @@ pub(crate) enum Kind {
     Whiteout,
 }
 
-/// It differs whenever a file's content or attributes may differ.
+/// A fingerprint that differs whenever a file's content or attributes may differ.
 pub(crate) type Stamp = [u8; 16];
 
 /// A file's `ctime`.

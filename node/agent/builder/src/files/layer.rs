@@ -14,7 +14,7 @@ use crate::digest::Digesting;
 use crate::host::{Descriptor, Host};
 use crate::image::{GZIP_LAYER_TYPE, LAYER_TYPE};
 
-/// What an agent counts for each entry that it unpacks, besides the content.
+/// The overhead that an agent adds to a layer's unpacked size for each entry, besides the content.
 const ENTRY_BYTES: u64 = 4_096;
 /// The most entries that an agent unpacks from one layer, besides the root.
 const MAX_ENTRIES: u64 = 4_999_999;

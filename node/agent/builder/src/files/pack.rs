@@ -32,7 +32,7 @@ const MAX_COMMIT_LINK_BYTES: usize = 128 << 20;
 const MAX_COMMIT_PATH_BYTES: usize = 3_584;
 const BUFFER_BYTES: usize = 128 << 10;
 
-/// What the files on an agent belong to.
+/// The build or container on an agent whose files are packed.
 #[derive(Clone, Copy)]
 pub(crate) enum PackHost<'a> {
     Build(&'a dyn Host),

@@ -15,13 +15,13 @@ const MAX_ATTRIBUTE_BYTES: usize = 512 << 10;
 /// Values by key.
 pub(super) type Records = std::collections::BTreeMap<String, Vec<u8>>;
 
-/// What a build keeps of a file.
+/// Returns the PAX records that a build keeps for a file: only its capabilities.
 pub(super) fn for_build(node: &Node) -> Records {
     let found = node.metadata.is_file().then(|| capabilities(&node.path)).flatten();
     found.map(|value| (format!("{ATTRIBUTE}{CAPABILITIES}"), value)).into_iter().collect()
 }
 
-/// What a commit keeps. Fails if the container has set an attribute that a copy would lack.
+/// Returns the PAX records that a commit keeps. Fails if the container has set an attribute that a copy would lack.
 pub(super) fn for_commit(node: &Node, container: &Container<'_>, content: Content) -> io::Result<Records> {
     let mut records = for_build(node);
     let time = format!("{}.{:09}", node.metadata.mtime(), node.metadata.mtime_nsec());

@@ -65,6 +65,7 @@ pub(super) fn parse(
             if options.boolean("required")? == Some(true) {
                 bail!("a build has no SSH agent; pass a key with --secret, and mount it with type=secret");
             }
+            // Nothing is mounted. This only checks and consumes `uid`, `gid` and `mode`.
             options.access(0o600)?;
             target.get_or_insert_with(|| "/run/buildkit/ssh_agent.0".to_owned());
             MountKind::Ssh

@@ -266,7 +266,7 @@ pub struct PlanSource {
     pub sequence: u64,
 }
 
-/// What a command is about.
+/// The sandbox and generation that a command targets.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Subject<'a> {
     pub sandbox_id: &'a str,

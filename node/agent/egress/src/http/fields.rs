@@ -13,7 +13,7 @@ pub(super) const TOO_LARGE: &str = "the headers are too large (limit 128 KiB, or
 /// The fields that route or frame a request.
 pub(super) const CRITICAL: [&str; 3] = ["host", "content-length", "transfer-encoding"];
 
-/// It has no `Debug`, because it may hold secrets.
+/// A list of HTTP header fields. It has no `Debug`, because it may hold secrets.
 #[derive(Default)]
 pub(super) struct Fields(pub Vec<HeaderField>);
 

@@ -50,7 +50,7 @@ pub(super) mod code {
     pub const REFUSED_STREAM: u32 = 7;
 }
 
-/// It has no `Debug`, because it may hold secrets.
+/// An HTTP/2 frame. It has no `Debug`, because it may hold secrets.
 pub(super) struct Frame {
     pub kind: u8,
     pub flags: u8,

@@ -21,7 +21,7 @@ use sandkeeper_egress_rules::Name;
 const IDLE_TIMEOUT: Duration = Duration::from_mins(5);
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// What follows an exchange.
+/// The connection's next step after a request and its response.
 enum Next {
     Request,
     Tunnel,

@@ -29,7 +29,7 @@ pub(super) trait Gate {
     fn fail(&self, reason: &str);
 }
 
-/// What a frame of the sandbox causes.
+/// The frames to send as a result of one frame from the sandbox.
 #[derive(Default)]
 pub(super) struct Output {
     pub to_server: Vec<Frame>,

@@ -14,7 +14,7 @@ const MAX_INDEXES: usize = 32;
 /// The most platforms that an error lists.
 const MAX_LISTED: usize = 16;
 
-/// What a machine can run.
+/// A machine's CPU architecture, which determines the images that it can run.
 #[derive(Clone, Debug)]
 pub(crate) struct Machine {
     arch: Arch,

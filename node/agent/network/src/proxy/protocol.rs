@@ -29,7 +29,7 @@ pub(super) enum Request {
 /// The decisions since the last response (protocol, outcome and count), or an error.
 pub(super) type Response = Result<Vec<((i32, i32), u64)>, String>;
 
-/// What comes with a [`Response`].
+/// The sandboxes and listening sockets that accompany a [`Response`].
 #[derive(Default)]
 pub(super) struct Reply {
     pub(super) sandboxes: Sandboxes,

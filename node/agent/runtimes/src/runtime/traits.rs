@@ -224,7 +224,7 @@ pub trait Tasks: Resources {
     /// The path of a sandbox's log.
     fn log(&self, sandbox_id: &str) -> Result<PathBuf, LogError>;
 
-    /// What timestamps a sandbox's log. `None`: its writer does.
+    /// The clock that timestamps a sandbox's log. `None`: the log's writer adds the timestamps.
     fn log_clock(&self, _sandbox_id: &str) -> Option<Arc<Clock>> {
         None
     }
@@ -280,7 +280,7 @@ pub trait Measurement: Resources {
         None
     }
 
-    /// What leads to the counters of a running sandbox, for a job.
+    /// Returns the handle through which a job reads the counters of a running sandbox.
     async fn subject(&self, _sandbox_id: &str) -> Result<Subject, ExecError> {
         Err(ExecError::NotSupported("this agent's runtime has no statistics".to_owned()))
     }

@@ -74,7 +74,7 @@ pub enum Hierarchy {
     Unavailable(String),
 }
 
-/// What the agent limits.
+/// A cgroup controller that the agent uses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Controller {
     /// CPU time.

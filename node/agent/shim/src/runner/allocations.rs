@@ -18,7 +18,8 @@ use super::filter::{compile, masked};
 pub(super) struct HugeAllocations {
     /// The host's memory and swap space.
     host_bytes: u64,
-    /// It is readable while such a request waits. `None`: the agent runs under a filter that has the only listener.
+    /// The seccomp listener, which is readable while a huge allocation waits. `None`: the agent runs under a filter
+    /// that has the only listener.
     pub(super) listener: Option<OwnedFd>,
 }
 

@@ -72,7 +72,7 @@ pub enum Action {
     Restore,
 }
 
-/// It is sent with its content.
+/// A file to create for [`Action::Write`]. The message carries its content as a file descriptor.
 #[derive(Serialize, Deserialize)]
 pub struct NewFile {
     pub path: String,

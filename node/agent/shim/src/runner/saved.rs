@@ -13,7 +13,7 @@ use super::protocol::SAVED_BYTES;
 
 /// See [`super::root`].
 const LAYER: &str = "files";
-/// What each entry counts beside its data.
+/// The overhead that each directory entry counts towards `SAVED_BYTES`, besides its data.
 const ENTRY_BYTES: u64 = 8 << 10;
 
 pub(super) fn save(files: Vec<OwnedFd>) -> io::Result<()> {

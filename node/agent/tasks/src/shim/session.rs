@@ -32,7 +32,7 @@ const SILENCE_TIMEOUT: Duration = Duration::from_secs(15);
 /// A task that consumes this much input within this time gets an [`EXTRA_WINDOW`], if one is free.
 const WIDEN_AFTER: u64 = 256 * 1024;
 const WIDEN_WITHIN: Duration = Duration::from_secs(2);
-/// What a frame adds to an output, at most.
+/// The maximum framing overhead of an output message.
 const FRAME_BYTES: usize = 64;
 
 /// The bytes of unacknowledged output that all tasks share: enough to fill the windows of one in 32. Beyond its
@@ -46,7 +46,7 @@ pub(super) fn wide_pool(max_tunnels: usize) -> Pool {
     Pool::new(wide_tasks(max_tunnels), "extra windows", "")
 }
 
-/// What a task takes from the limits of its shim.
+/// A task's share of its shim's resource limits.
 pub(super) struct Shares {
     pub(super) outputs: Pool,
     /// `None` if the task keeps its window.

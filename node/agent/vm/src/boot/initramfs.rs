@@ -52,7 +52,7 @@ exec "$@" /program/{PROGRAM} {COMMAND}
     )
 }
 
-/// It is not compressed, because an emulated CPU would take long to unpack it.
+/// Builds the initramfs as a cpio archive. It is not compressed, because an emulated CPU would take long to unpack it.
 fn archive(busybox: &[u8], modules: &[Module]) -> io::Result<Vec<u8>> {
     let mut archive = Vec::new();
     let mut add = |entry: NewcBuilder, bytes: &[u8]| {

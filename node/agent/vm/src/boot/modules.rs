@@ -13,7 +13,7 @@ use crate::context::Context;
 const OPTIONAL: &str = "crc32c_generic";
 const REQUIRED: [&str; 7] =
     ["virtio_mmio", "virtio_blk", "virtio_console", "virtio_net", "erofs", "ext4", "overlay"];
-/// What container engines, their networks and FUSE use. A final `*` matches any text.
+/// The kernel modules that container engines, their networks and FUSE use. A final `*` matches any text.
 const ON_DEMAND: &str = "binfmt_misc fuse loop overlay squashfs \
     br_netfilter bridge dummy ipvlan macvlan tun veth vxlan xfrm_user tcp_diag udp_diag unix_diag \
     ip6t_* ip6table_* ip_set* ipt_* iptable_* nf_conntrack_netlink nf_log_syslog nft_* xt_*";

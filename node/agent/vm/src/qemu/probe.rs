@@ -154,7 +154,7 @@ fn field<'a>(cpuinfo: &'a str, name: &str) -> &'a str {
     fields.find(|(key, _)| key.trim() == name).map_or("", |(_, value)| value)
 }
 
-/// What rules out KVM without a boot.
+/// Returns why KVM is unusable, if that can be determined without booting a VM.
 fn obstacle(cpuinfo: &str) -> Option<String> {
     if !field(cpuinfo, "flags").split_whitespace().any(|flag| flag == "vmx" || flag == "svm") {
         return Some("the CPU has no hardware virtualization (vmx or svm)".to_owned());

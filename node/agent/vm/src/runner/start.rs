@@ -29,7 +29,7 @@ pub(super) struct Vm {
     pub(super) storage: Option<Storage>,
 }
 
-/// What a save writes.
+/// The memory image and the disks that saving a VM writes, and the save's timeout.
 pub(super) struct Storage {
     pub(super) image: File,
     pub(super) disks: Vec<File>,

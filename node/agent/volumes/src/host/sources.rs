@@ -11,7 +11,7 @@ use crate::temp_file::TempFile;
 /// Clones of images. Unlike their originals, they are neither written nor evicted during the repair.
 #[derive(Debug, Default)]
 pub(crate) struct Sources {
-    /// It has exactly the checkpoint's data.
+    /// A clone that has exactly the checkpoint's data.
     pub exact: Option<TempFile>,
     /// These may have some of its blocks.
     pub others: Vec<TempFile>,

@@ -25,7 +25,7 @@ const CONTINUED_BY_KEY: &str = "sandkeeper-continued-by";
 /// The metadata key that marks a call from another node.
 pub(crate) const FORWARDED_KEY: &str = "sandkeeper-forwarded";
 
-/// What a request presents. Only the certificate is verified, and only by the TLS handshake.
+/// The credentials of a request. Only the certificate is verified, and only by the TLS handshake.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Presented {
     /// The call was admitted earlier, so it outlasts the overlap of a rotation.

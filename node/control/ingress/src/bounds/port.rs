@@ -40,14 +40,14 @@ impl Counters {
     }
 }
 
-/// What differs between ports.
+/// The limits of one port.
 #[derive(Clone, Copy, Debug)]
 pub struct Bounds {
     /// How long a client may take to send one message.
     pub timeout: Duration,
     /// The largest gRPC message, or the largest HTTP/1 request.
     pub max_message_bytes: usize,
-    /// What HTTP/2 buffers for a stream that nobody reads.
+    /// The bytes that HTTP/2 buffers for a stream that is not being read.
     pub stream_window: usize,
     /// The most connections that have not made an authorized call.
     pub untrusted_connections: usize,

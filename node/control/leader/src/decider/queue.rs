@@ -36,7 +36,7 @@ pub const MAX_QUEUED_BYTES: usize = 16 * 1024 * 1024;
 /// Both limits are divided by this to get a reserve for terminations, which free capacity.
 const RESERVE_DIVISOR: usize = 8;
 
-/// The most queued commands that are new work.
+/// The most queued commands that are new work, such as creates and starts.
 pub const MAX_QUEUED_NEW_WORK: usize = MAX_QUEUED_COMMANDS - MAX_QUEUED_COMMANDS / RESERVE_DIVISOR;
 
 /// The part of the reserve that quiet namespaces may use when others have filled the queue.
@@ -55,7 +55,7 @@ pub struct Full;
 pub struct Queued {
     /// The command.
     pub request: Arc<Request>,
-    /// It is dropped undecided after this.
+    /// The time after which the command is dropped undecided.
     pub deadline: Instant,
     /// If set, the command depends on observations by this term's leader, and no other may decide it.
     pub term: Option<Term>,
@@ -64,11 +64,11 @@ pub struct Queued {
     /// The span that submitted it, if it is traced.
     pub(super) trace: Option<TraceContext>,
     bytes: usize,
-    /// Its work, in creates.
+    /// Its estimated cost, where one create counts as 1.
     pub(super) work: u64,
     /// Orders the commands of operators among those of agents.
     arrival: u64,
-    /// For a user's new work, its part of the namespace's share.
+    /// Its part of the namespace's share, if it comes from a user and frees no capacity.
     _share: Option<Share>,
 }
 
@@ -112,7 +112,7 @@ struct Waiting {
     /// How many commands the decider waits for, so that it is woken only once.
     wanted: Option<usize>,
     /// Whether clients' commands are held back.
-    is_closed: bool,
+    holds_clients: bool,
 }
 
 /// What the decider waits for.
@@ -129,15 +129,16 @@ impl Waiting {
 
     /// The number of commands that are not held back.
     fn available(&self) -> usize {
-        if self.is_closed { self.internal.len() } else { self.len() }
+        if self.holds_clients { self.internal.len() } else { self.len() }
     }
 
-    fn pop(&mut self, limit: Option<u64>) -> Option<Queued> {
+    /// The next command. While namespaces contend, `turn_end` limits each to one turn; see [`Turns::contention`].
+    fn pop(&mut self, turn_end: Option<u64>) -> Option<Queued> {
         let arrival = |queue: &VecDeque<Queued>| queue.front().map_or(u64::MAX, |queued| queued.arrival);
-        if self.is_closed || arrival(&self.internal) < arrival(&self.operators) {
+        if self.holds_clients || arrival(&self.internal) < arrival(&self.operators) {
             return self.internal.pop_front();
         }
-        self.operators.pop_front().or_else(|| self.tenants.pop(limit))
+        self.operators.pop_front().or_else(|| self.tenants.pop(turn_end))
     }
 
     /// See [`CommandQueue::take`].
@@ -150,9 +151,9 @@ impl Waiting {
     ) -> Result<Vec<Queued>, Wait> {
         self.wanted = None;
         let now = Instant::now();
-        let limit = self.tenants.contention(now);
+        let turn_end = self.tenants.contention(now);
         // While namespaces contend, one entry is in flight at a time.
-        if limit.is_some() && in_flight > 0 {
+        if turn_end.is_some() && in_flight > 0 {
             return Err(Wait::Commands);
         }
         // A further entry is worth its fixed cost only with as many commands as are in flight.
@@ -161,8 +162,8 @@ impl Waiting {
             self.wanted = Some(least);
             return Err(Wait::Commands);
         }
-        let work = if self.is_closed { self.internal.len() as u64 } else { self.work };
-        if limit.is_none() && self.gathering.waits(work, is_saturated, now) {
+        let work = if self.holds_clients { self.internal.len() as u64 } else { self.work };
+        if turn_end.is_none() && self.gathering.waits(work, is_saturated, now) {
             self.wanted = Some(ENOUGH as usize);
             return Err(Wait::Gathering);
         }
@@ -170,7 +171,7 @@ impl Waiting {
         let mut bytes = 0;
         while taken.len() < max_commands
             && bytes < max_bytes
-            && let Some(next) = self.pop(limit)
+            && let Some(next) = self.pop(turn_end)
         {
             bytes += next.bytes;
             self.work -= next.work;
@@ -326,7 +327,7 @@ impl CommandQueue {
         max_commands: usize,
         max_bytes: usize,
     ) -> Option<Vec<Queued>> {
-        // The queue may never be empty.
+        // Under load this never waits for a command, so it must yield to other tasks here.
         tokio::task::coop::consume_budget().await;
         loop {
             let is_saturated = self.feeders.iter().any(is_saturated);
@@ -334,7 +335,7 @@ impl CommandQueue {
                 self.backpressure.as_mut().and_then(|gate| (is_paced && gate.check_closed()).then_some(gate));
             let taken = {
                 let mut waiting = self.waiting.lock();
-                waiting.is_closed = closed.is_some();
+                waiting.holds_clients = closed.is_some();
                 waiting.take(in_flight, max_commands, max_bytes, is_saturated)
             };
             match taken {

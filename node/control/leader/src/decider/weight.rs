@@ -9,7 +9,7 @@ use sandkeeper_statemachine::{
 /// A large command counts as one create for this many bytes.
 const BYTES_PER_WORK: usize = 4 * 1024;
 
-/// What a command, or one create of a batch, counts besides its strings.
+/// The fixed overhead of a command, or of one create of a batch, in addition to its strings.
 const FIXED_BYTES: usize = 256;
 
 /// The work of a command of `bytes`, in creates. At least 1.

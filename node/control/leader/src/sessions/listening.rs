@@ -11,7 +11,7 @@ use tokio::time::Instant;
 /// takes less.
 const LONGEST_GAP: Duration = Duration::from_secs(3);
 
-/// What this node can attest about silent agents.
+/// Tracks how long this node has had no message from agents that have no session with it.
 #[derive(Debug, Default)]
 pub(super) struct Listening {
     period: Option<Period>,

@@ -17,7 +17,7 @@ const FIRST_RETRY: Duration = Duration::from_millis(25);
 const SILENT_RETRY: Duration = Duration::from_millis(500);
 const MAX_RETRY: Duration = Duration::from_secs(2);
 
-/// What a marker names. A restore changes the cluster, and a replacement the URL.
+/// The cluster and the store URL that a marker names. A restore changes the cluster, and a store replacement the URL.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct RecordedStore {
     pub(super) cluster: Uuid,

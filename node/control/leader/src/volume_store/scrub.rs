@@ -21,12 +21,14 @@ const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// new leader continues where the old one was.
 #[derive(Clone, Copy, Debug)]
 struct DuePacks {
+    /// The start of the time span whose packs are due, since the Unix epoch.
     from: Duration,
     length: Duration,
     period: Duration,
 }
 
 impl DuePacks {
+    /// Whether the random number `pack`, as a time in milliseconds, is within the span, modulo the period.
     fn contains(self, pack: u64) -> bool {
         let period = self.period.as_millis();
         period > 0
@@ -49,6 +51,7 @@ impl StoreTasks {
         let interval = self.config.volume_gc_interval;
         let period = self.config.volume_scrub_period;
         let mut known_damage = metrics.damage_found.get();
+        // New damage starts no run before this, so that a series of findings does not cause a series of runs.
         let mut earliest = Instant::now();
         let mut from = unix_time::now().saturating_sub(interval);
         let mut due = Instant::now() + interval.min(FIRST_RUN);

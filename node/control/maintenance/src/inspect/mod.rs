@@ -121,7 +121,7 @@ pub async fn inspect(
     Ok(finish(identity, snapshots, folded, &log))
 }
 
-/// What a replay starts from.
+/// The snapshots, base state and log that a replay starts from.
 struct Opened {
     copy: Copy,
     snapshots: Snapshots,

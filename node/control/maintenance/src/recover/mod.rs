@@ -56,7 +56,7 @@ impl From<BackupError> for RecoverError {
     }
 }
 
-/// What a surviving node has.
+/// A surviving node's identity, and how recent its data is.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Survivor {

@@ -94,6 +94,7 @@ impl From<v1::ProcessUsage> for ProcessUsage {
 /// detached.
 pub(super) struct Running {
     output: ExecOutput,
+    /// Writes the input. It never completes, so every call of [`Self::next`] may poll it.
     feed: BoxFuture<'static, Infallible>,
 }
 

@@ -108,7 +108,7 @@ fn delay(responses: &[Status], name: &str) -> String {
     seconds.map_or_else(|| human::NONE.to_owned(), |seconds| format!("{:.1}ms", seconds * 1e3))
 }
 
-/// What a caller that is limited to a namespace may see.
+/// Renders the status table with only the columns that a caller limited to a namespace may see.
 fn reduced_rows(responses: &[Status]) -> String {
     let row = |response: &Status| match &response.result {
         Ok(status) => {

@@ -11,7 +11,7 @@ use serde_json::Value;
 /// The largest manifest, index or configuration that a cluster can use.
 pub const MAX_DOCUMENT_BYTES: u64 = 4 * 1024 * 1024;
 
-/// What an index or a manifest refers to.
+/// An OCI index or manifest, reduced to the descriptors that it refers to.
 #[derive(Deserialize)]
 pub struct Document {
     pub manifests: Option<Vec<Descriptor>>,

@@ -118,7 +118,8 @@ fn access(args: &PreviewArgs, globals: &Globals) -> Result<Access, CliError> {
     Ok(Access { url, token })
 }
 
-/// It trusts the system's authorities and the cluster's. A redirect could take the token elsewhere.
+/// Builds an HTTP client that trusts the system's CAs and the cluster's. It follows no redirects, which could take the
+/// token elsewhere.
 fn client(credentials: &Credentials, deadline: Duration) -> Result<reqwest::Client, CliError> {
     let mut builder = reqwest::Client::builder().redirect(Policy::none()).no_proxy().timeout(deadline);
     if let Some(pem) = credentials.clone().load_ca()? {

@@ -32,7 +32,7 @@ use crate::runtime::supervisor::{self, Channel, OomKills, oom_counters};
 /// How a container gets its supervisor.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Supervision {
-    /// It is process 1.
+    /// The supervisor is process 1.
     Init,
     /// The first task starts it beside the workload.
     Side,

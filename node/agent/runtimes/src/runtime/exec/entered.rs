@@ -21,7 +21,7 @@ use crate::runtime::shim_client::{ForkClient, nothing};
 
 /// The longest that a start may take before it counts as failed.
 const START_DEADLINE: Duration = Duration::from_secs(10);
-/// What a copy has written is in the pipe when it exits.
+/// The wait for output after a file copy exits. It is short, because all output is in the pipe by then.
 const DRAIN_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// Starts a supervisor on `listener`, and waits until it runs in the background. Blocks.

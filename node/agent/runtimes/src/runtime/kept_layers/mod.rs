@@ -61,7 +61,7 @@ struct Table {
     stored: BTreeMap<LayerId, Option<Arc<ImageLock>>>,
     /// By sandbox, the locks for layers that a shim may have left, and whose generation has not been removed yet.
     resting: BTreeMap<String, Arc<ImageLock>>,
-    /// What the leader wants kept, and whether the store has a copy.
+    /// The layers that the leader wants kept, and whether the store has a copy of each.
     wanted: BTreeMap<LayerId, bool>,
     /// Until the first plan, `wanted` is incomplete.
     has_plan: bool,

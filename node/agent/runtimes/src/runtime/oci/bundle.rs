@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 
 pub(super) const CGROUPS: &str = "/sys/fs/cgroup";
 
-/// What the adaptation depends on.
+/// The inputs for adapting a container's OCI spec.
 pub(super) struct Setup<'a> {
     pub(super) container: &'a ContainerSpec,
     pub(super) groups: &'a [Group],

@@ -21,7 +21,7 @@ use crate::runtime::container::{class_of, seccomp};
 use crate::runtime::images::StartError;
 use crate::runtime::oom_score;
 
-/// They apply only to what the container's user namespace owns.
+/// The capabilities of a nesting container. They apply only to resources that its user namespace owns.
 const CAPABILITIES: &str = "AUDIT_CONTROL AUDIT_READ AUDIT_WRITE BLOCK_SUSPEND BPF CHECKPOINT_RESTORE CHOWN DAC_OVERRIDE \
     DAC_READ_SEARCH FOWNER FSETID IPC_LOCK IPC_OWNER KILL LEASE LINUX_IMMUTABLE MAC_ADMIN MAC_OVERRIDE MKNOD NET_ADMIN \
     NET_BIND_SERVICE NET_BROADCAST NET_RAW PERFMON SETFCAP SETGID SETPCAP SETUID SYSLOG SYS_ADMIN SYS_BOOT SYS_CHROOT \

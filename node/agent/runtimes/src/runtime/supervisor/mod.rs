@@ -54,7 +54,7 @@ pub struct Channel {
     checks: Checks,
 }
 
-/// What checks a supervisor's reports from outside.
+/// The liveness and OOM-kill checks that verify a supervisor's reports from outside the sandbox.
 #[derive(Debug, Serialize, Deserialize)]
 #[allow(clippy::unsafe_derive_deserialize, reason = "the unsafe code is that of `pin!`")]
 pub struct Checks {

@@ -33,7 +33,7 @@ pub struct Outputs {
     overtime: Option<Overtime>,
 }
 
-/// What is left for a supervisor to report the exit of a process whose timeout has passed.
+/// The remaining time and bytes in which a supervisor must report the exit of a process that has timed out.
 struct Overtime {
     begins: Instant,
     time: Duration,

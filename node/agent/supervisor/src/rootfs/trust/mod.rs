@@ -45,7 +45,7 @@ const WGET: &str = "SYSTEM_WGETRC";
 const BEGIN: &str = "-----BEGIN CERTIFICATE-----";
 const END: &str = "-----END CERTIFICATE-----";
 
-/// What a sandbox's bundle is made from. Saved virtual machines read this format.
+/// The inputs of a sandbox's CA bundle. Saved virtual machines read this format.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Trust {

@@ -9,7 +9,7 @@ use crate::rootfs::home::SKELETON_MARKER as MARKER;
 
 /// The session waits for the copy. Entries that exceed this total are left out.
 const MAX_BYTES: u64 = 64 << 20;
-/// What an entry counts at least.
+/// The minimum size that an entry is charged against the budget.
 const MIN_ENTRY_BYTES: u64 = 4096;
 
 /// Copies the entries that the home lacks, those nearest to the top first. Existing ones are never changed.

@@ -60,7 +60,7 @@ fn shared_base(state: &State, source: &Sandbox) -> Option<ClusterImage> {
 
 /// The result of a commit.
 pub(in crate::services) enum Committed {
-    /// It is not recorded yet.
+    /// The committed image, which is not recorded yet.
     Image(Arc<ImageContent>),
     /// Why the agent no longer has the files.
     Lost(String),

@@ -34,7 +34,7 @@ const START_RETRY: Duration = Duration::from_millis(50);
 /// How long the other side of a transfer may stall.
 const IDLE_TIMEOUT: Duration = Duration::from_mins(1);
 
-/// What the transfers of a node share.
+/// The pools and the volume store that all transfers of a node share.
 pub(super) struct Transfers {
     downloads: Pool,
     /// Uploads, and reads of manifests and logs. A fleet that fetches an image must not block them.

@@ -15,7 +15,7 @@ use super::{Fields, Retention};
 
 const PAGE_SIZES: PageSizes = PageSizes { default: 100, max: 500 };
 const MAX_ALIAS_BYTES: usize = 200;
-/// What a prune spares by default, in nanoseconds.
+/// The default `older_than` of a prune, in nanoseconds. Newer items are kept.
 const PRUNE_MARGIN: i64 = 10 * MINUTE;
 
 /// A decoded `UploadBlobStart`.

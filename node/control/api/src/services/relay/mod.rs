@@ -33,7 +33,7 @@ const BUFFERS: usize = 64;
 /// How long an agent may take to send or read one buffer.
 const BUFFER_TIMEOUT: Duration = Duration::from_secs(100);
 
-/// What the relayed calls of a node share.
+/// The relay server and the buffer pool that all relayed calls of a node share.
 pub(super) struct Relay {
     server: RelayServer,
     buffers: Pool,

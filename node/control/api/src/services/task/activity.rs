@@ -25,7 +25,7 @@ use crate::services::scope::Confined;
 use crate::services::status::{Problem, rejected, unavailable};
 
 const MAX_ENTRIES: u32 = 1_000;
-/// What one agent may send, and what a response may have. Clients take 4 MiB by default.
+/// The size limit of one agent's data, and of a response. Clients accept 4 MiB by default.
 const MAX_BYTES: usize = 3 << 20;
 /// How many of a sandbox's last agents are read, and how many delete at once.
 const MAX_AGENTS: usize = 8;

@@ -47,7 +47,7 @@ impl Api {
         access.check(principal, &format!("sandbox {}", trail.id)).map_err(rejected)
     }
 
-    /// What a sandbox that is gone had of its hosts. If its create has left the history, that may have been anything.
+    /// The host access that a removed sandbox had. Assumes full access if its create is no longer in the history.
     async fn past_access(&self, trail: &Trail, call: &Call) -> Result<HostAccess, Status> {
         let types = vec![EventType::SandboxCreated, EventType::SandboxClaimed];
         let filter = Filter { sandbox: Some(trail.id.clone()), types, ..Filter::default() };

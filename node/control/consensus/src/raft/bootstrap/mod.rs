@@ -89,9 +89,9 @@ impl From<CopyError> for BootstrapError {
 pub enum Entered {
     /// It was already a member.
     Restarted,
-    /// It formed it, or was made a member by the node that did.
+    /// The node formed the cluster, or was made a member by the node that did.
     Formed,
-    /// It joined it, and has a vote unless it is a non-voter.
+    /// The node joined the cluster, and has a vote unless it is a non-voter.
     Joined,
 }
 

@@ -44,7 +44,7 @@ pub(in crate::raft) struct RetentionTask {
     pub(in crate::raft) progress: Arc<Progress>,
 }
 
-/// What is known of the peers, from one attempt to the next.
+/// The state that is kept between attempts to fetch history from peers.
 #[derive(Default)]
 struct Peers {
     /// Peers that sent entries which are not this node's history.

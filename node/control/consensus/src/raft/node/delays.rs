@@ -19,7 +19,7 @@ const WARNING_INTERVAL: Duration = Duration::from_mins(1);
 /// The election timeout that a warning recommends, in round trips.
 const ADVISED_ROUND_TRIPS: u128 = 10;
 
-/// What this node has measured.
+/// The round-trip times that this node has measured to the other members.
 pub(super) struct Delays {
     election: Duration,
     heartbeat_timeout: Duration,

@@ -25,7 +25,7 @@ const FIRST_WAIT_DIVISOR: u32 = 4;
 /// The election timeout divided by this is one follower's turn after a silent leader: time for a pre-vote.
 const TURN_DIVISOR: u32 = 16;
 
-/// What a node has seen of elections.
+/// The last vote that this node has seen, and its count of undecided elections.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Seen {
     vote: Vote,

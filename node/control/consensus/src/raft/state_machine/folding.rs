@@ -27,7 +27,7 @@ pub(in crate::raft) struct Folding {
 
 /// The effect of one log entry.
 pub(in crate::raft) struct Folded {
-    /// What its proposer gets.
+    /// The result that the entry's proposer receives.
     pub(in crate::raft) result: Applied,
     /// The entry, if it is part of the history.
     pub(in crate::raft) history: Option<AppliedEntry>,

@@ -60,7 +60,8 @@ impl Worker {
         }
     }
 
-    /// What the agent would need for the policy of a sandbox's namespace. Placement has already ruled this out.
+    /// The capability that the agent lacks to enforce the egress policy of the sandbox's namespace, if any. Placement
+    /// has already ruled this out.
     pub(super) fn missing_for_policy(&self, state: &State, sandbox: &Sandbox) -> Option<&'static str> {
         state.egress_policy(&sandbox.spec.name.namespace)?;
         let is_safe = self.takes_plan(sandbox) || sandbox.network_mode() == Some(NetworkMode::None);

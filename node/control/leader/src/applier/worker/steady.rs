@@ -19,7 +19,7 @@ use crate::applier::wire;
 /// A sandbox that its agent runs as this version of its record says.
 pub(super) struct Steady {
     sandbox: Sandbox,
-    /// It depends on more than the record.
+    /// The digest of its egress plan. It is stored here because the plan depends on more than the record.
     egress_digest: u64,
 }
 
@@ -28,7 +28,7 @@ impl Steady {
         wire::lease(&self.sandbox).map_or(0, |lease| lease.revision)
     }
 
-    /// What its agent hashes.
+    /// Its part of the digest in its agent's summary.
     fn describe(&self, agent: &AgentSpec) -> v1::SteadySandbox {
         let sandbox = &self.sandbox;
         let SuspensionTerms { frozen, idle_timeout_millis } = SuspensionTerms::wanted(sandbox);
@@ -95,7 +95,7 @@ impl SteadySet {
 }
 
 impl Worker {
-    /// What the agent last reported about a sandbox, if the state tells that: it ran, and no change of it is unfinished.
+    /// Predicts the agent's last report about a sandbox from the state. `None` unless it has run, and no change is unfinished.
     pub(super) fn expected(&self, state: &State, sandbox: &Sandbox) -> Option<Steady> {
         let status = &sandbox.status;
         let has_run =

@@ -20,7 +20,7 @@ use crate::sessions::Marked;
 /// The most sandboxes that a request names. More reports would not fit into a summary.
 const MAX_NAMED: usize = 500;
 
-/// What a summary should show.
+/// The expected content of an agent's summary.
 pub(super) struct Expectation {
     steady: SteadySet,
     /// The sandboxes that must be reconciled even if it does. `None`: all.

@@ -22,7 +22,7 @@ const PAGE_KEYS: usize = 16;
 pub(super) struct End {
     /// The id of its last entry.
     pub last: LogId,
-    /// What was known to be committed when its last block was written.
+    /// The last log id known to be committed when the database's last block was written.
     pub committed: Option<LogId>,
 }
 

@@ -56,7 +56,7 @@ impl HistoryStart {
     }
 }
 
-/// What a directory of version 1 knows of the log's end.
+/// The end of the log, as recorded in a directory of version 1.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct OldTail {
     /// An index that was durable, and is not truncated.

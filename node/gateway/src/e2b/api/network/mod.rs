@@ -160,7 +160,7 @@ pub(super) async fn replace(caller: &Caller, id: &str, rules: &RuleSet) -> Resul
     }
 }
 
-/// What the request omits is cleared.
+/// Replaces a sandbox's egress settings. Those that the request omits are cleared.
 pub(super) async fn update(
     caller: Caller,
     Path(id): Path<String>,

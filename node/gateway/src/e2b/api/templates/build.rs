@@ -1,4 +1,4 @@
-//! Starts a build from its steps.
+//! Starts a build from its steps. They arrive in a second request, after the [`Order`] with the name, tags and size.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -220,9 +220,11 @@ async fn previous_settings(
     let mut first = None;
     for name in order.names() {
         let Some(tagged) = catalog::find(caller, &name).await? else { continue };
+        // This resets the fields that a build decides, so that only the settings are compared.
         let mut settings = with_workload(tagged.spec(), provision::spec());
+        // `sudo` needs this. Only a template that was already built through this API keeps its own choice.
         settings.allow_setuid |= tagged.build_id.is_none();
-        // An earlier build has set this timeout.
+        // This exact timeout comes from an earlier build, so it does not count as a setting.
         settings.start_timeout.take_if(|timeout| Duration::try_from(*timeout).ok() == Some(READY_TIMEOUT));
         let (other, expected) = first.get_or_insert_with(|| (name.clone(), settings.clone()));
         if *expected != settings {
@@ -265,6 +267,7 @@ impl Commands {
     /// Each defaults to that of the base template. `None` if there is neither.
     fn new(definition: &Definition, base: &v1::CreateSandboxRequest) -> Option<Self> {
         let choose = |own: Option<&str>, inherited: &[String]| match (non_empty(own), inherited) {
+            // `Self::apply` has wrapped the base's command in a call of the helper script.
             (None, [program, .., command]) if program == HELPER => Some(command.clone()),
             (own, _) => own.map(str::to_owned),
         };

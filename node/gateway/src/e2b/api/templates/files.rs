@@ -87,7 +87,7 @@ struct Signed {
     signature: String,
 }
 
-/// What a valid URL allows.
+/// The blob upload that a valid URL authorizes.
 pub(super) struct Upload {
     client: Client,
     start: v1::UploadBlobStart,

@@ -36,7 +36,7 @@ pub(super) struct Request {
     memory_mb: Option<NonZeroU32>,
 }
 
-/// What a build is for. Other gateways, also of other releases, read this.
+/// The name, tags and size of the template to build. Other gateways, also of other releases, read this.
 #[derive(Default, Deserialize, Serialize)]
 #[serde(default)]
 pub(super) struct Order {

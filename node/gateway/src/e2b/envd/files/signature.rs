@@ -13,7 +13,7 @@ use crate::tokens::signing::{Issuer, Purpose};
 /// No sandbox has a longer id.
 const MAX_ID_BYTES: usize = 64;
 
-/// What a URL allows.
+/// The file access that a signed URL authorizes.
 pub(super) struct SignedUrl<'a> {
     /// Empty: an upload may name its own files.
     pub path: &'a str,

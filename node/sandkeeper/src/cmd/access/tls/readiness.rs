@@ -24,7 +24,7 @@ const MAX_NAMED: usize = 20;
 const UNCHECKED: &str = "warning: the nodes and agents were not checked, because --servers is not set. Copying the \
     files locks out those that have not finished the previous step.";
 
-/// What every node and agent must have of the CA that signs.
+/// The requirement on every node and agent: to trust the signing CA, or to have a certificate from it.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Needs {
     Trust,

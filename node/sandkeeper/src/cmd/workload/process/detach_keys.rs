@@ -27,7 +27,7 @@ impl FromStr for DetachKeys {
     }
 }
 
-/// What some typed keys lead to.
+/// The result of scanning typed input for the detach sequence.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Filtered {
     /// The keys for the process.

@@ -12,7 +12,7 @@ use crate::terminal::{self, TerminalMode};
 /// This program exits at this many stop signals, because the command may ignore them or the connection may hang.
 const MAX_STOP_SIGNALS: u32 = 3;
 
-/// What a command has, apart from its output.
+/// Whether a command has standard input and a terminal.
 #[derive(Clone, Copy)]
 pub struct Streams {
     has_input: bool,

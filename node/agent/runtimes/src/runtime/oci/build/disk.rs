@@ -13,7 +13,7 @@ use crate::runtime::stats::Footprint;
 /// The result of a scan is reused for this many times its duration, and at least for the interval.
 const REUSE_FACTOR: u32 = 5;
 const SHORTEST_INTERVAL: Duration = Duration::from_millis(50);
-/// What a file counts on average at least, so that the limit also bounds inodes.
+/// The disk limit allows one inode for this many bytes, so that it also bounds inodes.
 const BYTES_PER_INODE: u64 = 4_096;
 
 /// The directories of a build: its contexts, layers, cache mounts and temporary files.

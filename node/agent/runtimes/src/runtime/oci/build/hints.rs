@@ -47,7 +47,7 @@ const NETWORK_ERRORS: &[&str] = &[
 const ID_ERRORS: &[&str] =
     &["chown", "ownership", "setegid", "seteuid", "setgid", "setgroups", "setresuid", "setuid", "set groups"];
 
-/// What happens during one step.
+/// The observations of one build step, from which its failure is diagnosed.
 pub(super) struct Evidence<'a> {
     containers: &'a Containers,
     sandbox: &'a SandboxSpec,
@@ -73,7 +73,7 @@ impl<'a> Evidence<'a> {
         self.output.drain(..self.output.len().saturating_sub(KEPT_BYTES));
     }
 
-    /// What the failed step has lacked. `network`: it had the sandbox's network.
+    /// Returns hints on why the step failed. `network`: the step had the sandbox's network.
     pub(super) fn hints(mut self, network: bool) -> Vec<String> {
         let Self { containers, sandbox, .. } = self;
         if oom_kills(containers, sandbox) > self.earlier_oom_kills {

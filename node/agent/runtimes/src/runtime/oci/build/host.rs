@@ -91,7 +91,7 @@ impl<'a> BuildHost<'a> {
         }
     }
 
-    /// What the last command or download has lacked, if it has failed.
+    /// Returns hints on why the last command or download failed, if it did.
     pub(super) fn hints(&self) -> Vec<String> {
         self.hints.lock().clone()
     }

@@ -86,7 +86,7 @@ impl Manifest {
     }
 }
 
-/// What an agent with `--allow-save-memory` has found on its host.
+/// The host's support for saving memory with CRIU, as detected by an agent with `--allow-save-memory`.
 #[derive(Debug)]
 pub(super) struct Saver {
     criu: PathBuf,

@@ -46,7 +46,7 @@ const DEFAULT_WORKING_DIR: &str = "/box";
 /// run can execute `/proc/self/exe`, and so open the program of its parent.
 static MOUNT: Mutex<Option<Arc<File>>> = Mutex::new(None);
 
-/// What the agent finds out for [`Runners`].
+/// The configuration of [`Runners`], which the agent prepares.
 #[derive(Serialize, Deserialize)]
 pub struct RunnersSpec {
     /// The directory with the supervisor's copy.

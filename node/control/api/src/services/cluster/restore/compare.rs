@@ -32,7 +32,7 @@ pub(super) struct Comparison {
     findings: Findings,
     /// The sandboxes whose egress an agent has reported.
     verified: BTreeSet<SandboxId>,
-    /// What all reported policies of a namespace allow.
+    /// The intersection of the egress policies that agents have reported, for each namespace.
     policies: BTreeMap<Label, EgressRules>,
 }
 
@@ -253,7 +253,7 @@ fn difference(backup: &EgressRules, agent: &EgressRules) -> Option<String> {
         .then(|| format!("backup: {}; agent: {}", rules_text(backup), rules_text(agent)))
 }
 
-/// What is left of `rules` within `limit`, unless that is all.
+/// The intersection of `rules` and `limit`, or `None` if `limit` allows all of `rules`.
 fn narrowed(rules: &EgressRules, limit: &EgressRules) -> Option<EgressRules> {
     Some(intersection(rules, limit)).filter(|left| *left != normal(rules))
 }

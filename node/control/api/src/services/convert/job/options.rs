@@ -28,7 +28,8 @@ const MAX_OUTPUT: u64 = 1_024 * MIB;
 const MAX_PROCESSES: u32 = 65_536;
 /// A program cannot be loaded with much less.
 const MIN_STACK: u64 = 64 << 10;
-/// What the recorded result has for its measurements, for those of each case, and for the outputs of compilers and cases.
+/// The bytes reserved in a recorded result: for its measurements, for those of each case, and for the outputs of
+/// compilers and cases.
 const RESULT_BYTES: u32 = 2 << 10;
 const CASE_BYTES: u32 = 128;
 const DETAIL_BYTES: u32 = 64 << 10;

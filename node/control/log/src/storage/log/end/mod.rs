@@ -55,7 +55,7 @@ const HAS_VOTE: u8 = 4;
 const VOTE_IS_COMMITTED: u8 = 8;
 const HAS_JOURNAL: u8 = 16;
 
-/// What was durable.
+/// The record of the log's durable end, commit position and vote.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct EndRecord {
     /// The last durable entry that has not been truncated.

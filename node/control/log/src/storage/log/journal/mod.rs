@@ -264,7 +264,7 @@ impl Journal {
 pub(super) struct Replay {
     /// Contiguous, starting at the journal's first index.
     pub entries: Vec<LogEntry>,
-    /// What was known to be committed when the last block was written.
+    /// The last log id known to be committed when the last block was written.
     pub committed: Option<LogId>,
     first: u64,
 }

@@ -34,7 +34,7 @@ pub(in crate::storage::log) struct Group {
     pub appends: Vec<Vec<LogEntry>>,
     /// The number of the last one, see [`crate::storage::log::tail::Tail::append`].
     pub last: u64,
-    /// What was known to be committed when it was written.
+    /// The last log id known to be committed when the group was written.
     pub committed: Option<LogId>,
     /// Of all entries, by [`crate::storage::log::block::weight`].
     pub bytes: usize,
