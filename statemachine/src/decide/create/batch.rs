@@ -27,15 +27,17 @@ impl Draft {
         let create_all = |draft: &mut Self| draft.create_all(cause, creates, context);
         let rules = self.state().sandbox_rules(&creates[0].spec.name.namespace);
         let has_default_disk = rules.is_some_and(|rules| rules.effective_defaults().disk_bytes.is_some());
-        // The cheaper rollback undoes only creates and allocations. Volumes and evictions add other events.
-        let sandboxes = if has_default_disk
-            || self.state().has_warm_instances()
-            || creates.iter().any(|create| create.volumes.is_some())
-        {
-            self.attempt(create_all)?
-        } else {
-            self.attempt_creates(create_all)?
+        // A container that saves its memory gets a machine volume without asking for one.
+        let has_volumes = |create: &CreateSandbox| {
+            create.volumes.is_some() || create.spec.template.options().saves_memory()
         };
+        // The cheaper rollback undoes only creates and allocations. Volumes and evictions add other events.
+        let sandboxes =
+            if has_default_disk || self.state().has_warm_instances() || creates.iter().any(has_volumes) {
+                self.attempt(create_all)?
+            } else {
+                self.attempt_creates(create_all)?
+            };
         let at = self.state().revision();
         let first = sandboxes.first().and_then(|first| self.state().sandbox(&first.id));
         let revision = first.map_or(at, |first| first.status.queued);

@@ -348,3 +348,20 @@ fn a_container_that_saves_its_memory_gets_an_unmarked_machine_volume() {
     world.must(resume("box"));
     assert_eq!((world.place_of("box"), world.memory_of("box")), ("ALLOCATED a2".into(), Some("k1".into())));
 }
+
+#[test]
+fn a_rejected_batch_undoes_the_machine_volumes_of_its_containers() {
+    let mut world = cluster();
+    let mut agent = AgentSpec { networks: vec![NetworkMode::Bridge], ..volume_agent("a2", 1) };
+    let features = [Capabilities::FREEZE, Capabilities::SAVE_MEMORY, "machine=q7"];
+    agent.capabilities.as_mut().unwrap().features.extend(features.map(Into::into));
+    world.must(Command::RegisterAgent(Box::new(agent)));
+    let creates = ["first", "second"].map(|name| {
+        let mut create = with_image(create(name));
+        create.spec.template_mut().options =
+            SandboxOptions { save_memory: Some(()), ..SandboxOptions::default() }.stored();
+        create
+    });
+    assert!(world.rejects(Command::CreateSandboxes(creates.into())).starts_with("NO_CAPACITY"));
+    assert_eq!(world.state.volume_count(), 0);
+}
