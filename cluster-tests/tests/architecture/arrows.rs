@@ -10,7 +10,7 @@
 //! volumes    -> store, proto
 //! gateway    -> client
 //! mcp        -> client
-//! load       -> client -> proto -> transport
+//! load       -> client -> proto -> redaction, transport
 //! ```
 //!
 //! A new arrow is a design decision: add it to [`ARROWS`] and to that page.
@@ -21,8 +21,11 @@ use cargo_metadata::{DependencyKind, Package};
 
 use crate::workspace::{directory, is_test_crate, package, packages, read, root};
 
-/// Each product crate, and the product crates that it may depend on. Names omit the prefix `sandkeeper-`.
-const ARROWS: [(&str, &[&str]); 32] = [
+/// Every product crate but the state machine may use these. They have no dependency in the workspace.
+const FOUNDATIONS: [&str; 2] = ["system", "vocabulary"];
+
+/// Each product crate, and the other product crates that it may depend on. Names omit the prefix `sandkeeper-`.
+const ARROWS: [(&str, &[&str]); 35] = [
     (
         "agent",
         &[
@@ -35,6 +38,7 @@ const ARROWS: [(&str, &[&str]); 32] = [
             "failpoints",
             "ioctls",
             "proto",
+            "redaction",
             "store",
             "supervisor",
             "telemetry",
@@ -47,7 +51,7 @@ const ARROWS: [(&str, &[&str]); 32] = [
     ("async", &[]),
     ("builder", &["archive", "proto"]),
     ("cli-base", &["async", "client", "egress-rules", "proto", "transport"]),
-    ("client", &["pki", "proto", "transport"]),
+    ("client", &["pki", "proto", "redaction", "transport"]),
     ("containerd-api", &[]),
     (
         "control",
@@ -58,6 +62,7 @@ const ARROWS: [(&str, &[&str]); 32] = [
             "macros",
             "pki",
             "proto",
+            "redaction",
             "statemachine",
             "store",
             "telemetry",
@@ -85,16 +90,17 @@ const ARROWS: [(&str, &[&str]); 32] = [
     ("egress-rules", &["proto"]),
     ("enrolment", &["async", "pki", "proto", "transport"]),
     ("failpoints", &[]),
-    ("gateway", &["async", "client", "egress-rules", "pki", "proto", "telemetry", "transport"]),
+    ("gateway", &["async", "client", "egress-rules", "pki", "proto", "redaction", "telemetry", "transport"]),
     ("guest", &["supervisor"]),
     ("ioctls", &[]),
     ("load", &["client"]),
     ("macros", &[]),
-    ("mcp", &["client", "egress-rules"]),
+    ("mcp", &["client", "egress-rules", "redaction"]),
     ("pki", &[]),
     ("problems", &["cli-base", "client"]),
-    ("proto", &["reasons", "transport"]),
+    ("proto", &["reasons", "redaction", "transport"]),
     ("reasons", &[]),
+    ("redaction", &[]),
     (
         "sandkeeper",
         &[
@@ -116,6 +122,7 @@ const ARROWS: [(&str, &[&str]); 32] = [
             "pki",
             "problems",
             "proto",
+            "redaction",
             "setup",
             "store",
             "supervisor",
@@ -140,12 +147,14 @@ const ARROWS: [(&str, &[&str]); 32] = [
             "transport",
         ],
     ),
-    ("statemachine", &["failpoints", "reasons"]),
+    ("statemachine", &["failpoints", "reasons", "vocabulary"]),
     ("store", &["async", "failpoints", "transport"]),
     ("supervisor", &["archive", "proto"]),
-    ("telemetry", &["proto", "transport"]),
+    ("system", &[]),
+    ("telemetry", &["proto", "redaction", "transport"]),
     ("transport", &["pki", "reasons"]),
     ("vm", &["ioctls", "proto", "supervisor"]),
+    ("vocabulary", &[]),
     ("volumes", &["async", "failpoints", "proto", "store"]),
 ];
 
@@ -159,6 +168,7 @@ const PARTS: [(&str, &[&str]); 2] = [
             "agent-shared-shim",
             "agent-images",
             "agent-network",
+            "agent-settings",
             "agent-runtimes",
             "agent-jobs",
             "agent-activity",
@@ -169,9 +179,12 @@ const PARTS: [(&str, &[&str]); 2] = [
     (
         "control",
         &[
+            "control-settings",
+            "control-wire",
             "control-log",
             "control-ingress",
             "control-consensus",
+            "control-metrics",
             "control-leader",
             "control-api",
             "control-maintenance",
@@ -189,6 +202,7 @@ const TEST_ARROWS: [(&str, &[&str]); 11] = [
             "agent-core",
             "agent-jobs",
             "agent-runtimes",
+            "agent-settings",
             "agent-shim",
             "async",
             "client",
@@ -241,7 +255,10 @@ fn allowed(name: &str) -> Vec<&'static str> {
     let (whole, parts) = family.unwrap_or((name, &[]));
     let arrows = ARROWS.iter().chain(&TEST_ARROWS).find(|(from, _)| *from == whole);
     let (_, others) = arrows.unwrap_or_else(|| panic!("add {name} to ARROWS, PARTS or TEST_ARROWS"));
-    parts.iter().take_while(|part| **part != name).chain(*others).copied().collect()
+    let is_product = ARROWS.iter().any(|(from, _)| *from == whole);
+    let has_foundations = is_product && name != "statemachine" && !FOUNDATIONS.contains(&name);
+    let foundations = FOUNDATIONS.iter().filter(|_| has_foundations);
+    parts.iter().take_while(|part| **part != name).chain(*others).chain(foundations).copied().collect()
 }
 
 #[test]
@@ -286,8 +303,8 @@ fn only_the_lowest_parts_of_control_know_consensus_and_storage() {
 
 #[test]
 fn parts_say_that_they_are_internal() {
-    let command_line = ["cli-base", "daemons", "problems", "setup"];
-    for part in PARTS.iter().flat_map(|(_, parts)| *parts).chain(&command_line) {
+    let others = ["cli-base", "daemons", "problems", "setup", "system", "vocabulary"];
+    for part in PARTS.iter().flat_map(|(_, parts)| *parts).chain(&others) {
         let package = package(&format!("sandkeeper-{part}"));
         let texts =
             [package.description.clone().unwrap_or_default(), read(&directory(package).join("src/lib.rs"))];

@@ -5,6 +5,8 @@ mod failpoints;
 mod manifests;
 mod module_graph;
 mod modules;
+mod readability;
 mod reasons;
 mod transport;
+mod vocabulary;
 mod workspace;
