@@ -71,7 +71,7 @@ async fn concurrent_pulls_unpack_a_common_layer_once() {
     let dir = tempfile::tempdir().unwrap();
     let images = open(dir.path());
     images.sweep().await.unwrap();
-    // Each unpack creates one directory there.
+    // Each unpack creates one directory there, named by a UUID. The claims on layers have other names.
     let events = inotify::init(inotify::CreateFlags::NONBLOCK).unwrap();
     inotify::add_watch(&events, dir.path().join(DIRECTORY).join("tmp"), inotify::WatchFlags::CREATE).unwrap();
 
@@ -79,7 +79,9 @@ async fn concurrent_pulls_unpack_a_common_layer_once() {
 
     let mut buffer = [MaybeUninit::uninit(); 4096];
     let mut reader = inotify::Reader::new(&events, &mut buffer);
-    let unpacks = std::iter::from_fn(|| reader.next().ok().map(drop)).count();
+    let is_unpack = |name: &std::ffi::CStr| uuid::Uuid::try_parse_ascii(name.to_bytes()).is_ok();
+    let events = std::iter::from_fn(|| Some(reader.next().ok()?.file_name().is_some_and(is_unpack)));
+    let unpacks = events.filter(|is_unpack| *is_unpack).count();
     assert_eq!(unpacks, 1 + SIBLINGS);
     assert_eq!(counts(dir.path())[0], 1 + SIBLINGS);
 }
