@@ -217,10 +217,11 @@ fn dev_installs_base_once_and_keeps_it_warm() {
                 // This is how the stamp of another version differs.
                 fs::write(&stamp, format!("old{}", fs::read_to_string(&stamp).unwrap())).unwrap();
             } else if start == "upgraded" {
-                let steps = |text: &str| text.lines().filter(|line| line.starts_with('[')).count();
+                // The steps are printed under their titles, so only their output can be compared.
+                let output: Vec<_> = whole.lines().filter(|line| line.starts_with("  ")).collect();
                 assert!(
-                    (1..=steps(&printed)).contains(&steps(&whole)),
-                    "a file gets the whole log: {printed}"
+                    !output.is_empty() && output.iter().all(|line| printed.contains(line)),
+                    "a file gets the whole output: {printed}"
                 );
             }
             cluster.nodes[0].api = ports.socket(0).to_string();
