@@ -64,4 +64,4 @@ def test_defaults_fit_the_ceilings():
         pausing.pause()
         assert pausing.connect().commands.run("echo hi").stdout == "hi\n"
     use_a_volume()
-    assert api("POST", "/sandboxes", 429, templateID="base", timeout=3600)["reason"] == "QUOTA_EXCEEDED"
+    assert api("POST", "/sandboxes", 400, templateID="base", timeout=3600)["reason"] == "QUOTA_EXCEEDED"
