@@ -99,7 +99,8 @@ fn tamper(
 ) {
     let act = Arc::new(act);
     for (number, node) in nodes.iter().enumerate() {
-        let (act, responses) = (Arc::clone(&act), AtomicU32::new(0));
+        let act = Arc::clone(&act);
+        let responses = AtomicU32::new(0);
         let tamper = move |entries: &mut Vec<LogEntry>| {
             entries.truncate(100);
             act(number, responses.fetch_add(1, Ordering::SeqCst), entries)
