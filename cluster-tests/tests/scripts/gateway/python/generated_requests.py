@@ -89,8 +89,9 @@ def harmless_target():
 
 @pytest.fixture(autouse=True)
 def objects(harmless_target):
-    """Creates what an earlier operation may have deleted, and removes a policy that it may have set."""
-    session.delete(f"{URL}/v1/egress/policy", headers=AUTHORIZATION, timeout=60)
+    """Creates what an earlier operation may have deleted, and removes a policy or quota that it may have set."""
+    for path in ("/v1/egress/policy", "/v1/quota", "/v1/quota?default=true"):
+        session.delete(URL + path, headers=AUTHORIZATION, timeout=60)
     for path, body in OBJECTS.items():
         response = session.post(URL + path, json=body, headers=AUTHORIZATION, timeout=60)
         assert response.status_code in (200, 201, 409), response.text
