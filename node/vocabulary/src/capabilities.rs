@@ -80,6 +80,12 @@ macro_rules! capability_constants {
         pub const KEEP_LAYERS: &str = "keep-layers";
         /// The agent runs a job in the namespace that has claimed a warm instance.
         pub const CLAIM_NAMESPACE: &str = "claim-namespace";
+        /// The agent admits sandboxes by their reservations, which may be below their limits.
+        pub const RESERVATIONS: &str = "reservations";
+        /// The agent's control groups give each sandbox the CPU weight of its reservation, and limit its memory.
+        pub const ENFORCED_RESERVATIONS: &str = "enforced-reservations";
+        /// The agent gives containers the devices that it offers.
+        pub const DEVICES: &str = "devices";
         /// No sandbox of the agent has the host's root.
         pub const UNPRIVILEGED_ROOT: &str = "unprivileged-root";
         /// The agent's machine is disposable, and need not be waited for.
