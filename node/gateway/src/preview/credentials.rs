@@ -5,7 +5,9 @@ use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderValue, Method, StatusCode, Uri};
 use axum::response::{IntoResponse, Response};
 use sandkeeper_redaction::E2B_KEY_PREFIX;
-use sandkeeper_vocabulary::tokens::{API_PREFIX, JOIN_PREFIX, PREVIEW_PREFIX, SANDBOX_PREFIX, VOLUME_PREFIX};
+use sandkeeper_vocabulary::tokens::{
+    API_PREFIX, BUILD_FILES_PREFIX, JOIN_PREFIX, PREVIEW_PREFIX, SANDBOX_PREFIX, VOLUME_PREFIX,
+};
 
 use super::headers::{self, COOKIE_NAME, Origin};
 use super::sharing::Sender;
@@ -18,8 +20,15 @@ pub(crate) const TOKEN_HEADER: &str = "e2b-traffic-access-token";
 pub(super) const LINK_PARAMETER: &str = "sandkeeper_token";
 pub(super) const CLUSTER_TOKEN_PREFIXES: [&str; 2] = [API_PREFIX, E2B_KEY_PREFIX];
 /// The prefixes of the cluster's tokens and the gateway's.
-const TOKEN_PREFIXES: [&str; 6] =
-    [API_PREFIX, E2B_KEY_PREFIX, JOIN_PREFIX, SANDBOX_PREFIX, PREVIEW_PREFIX, VOLUME_PREFIX];
+const TOKEN_PREFIXES: [&str; 7] = [
+    API_PREFIX,
+    E2B_KEY_PREFIX,
+    JOIN_PREFIX,
+    SANDBOX_PREFIX,
+    PREVIEW_PREFIX,
+    VOLUME_PREFIX,
+    BUILD_FILES_PREFIX,
+];
 /// No token is shorter.
 const SHORTEST_TOKEN: usize = 32;
 
@@ -135,6 +144,7 @@ mod tests {
     use axum::http::Request;
 
     use super::*;
+    use crate::tokens::signing::{Issuer, Purpose, SigningKey};
 
     const TOKEN: &str = "skp_0123456789012345678901234567890123456789";
 
@@ -173,6 +183,18 @@ mod tests {
         assert_eq!(head.headers["cookie"], "a=1; c=2");
         assert_eq!(head.headers["authorization"], jwt);
         assert_eq!(head.headers.len(), 3, "{:?}", head.headers);
+    }
+
+    #[test]
+    fn every_kind_of_issued_token_is_removed() {
+        let key = SigningKey::from_secret(b"one");
+        for purpose in [Purpose::Sandbox, Purpose::Preview, Purpose::Volume, Purpose::BuildFiles] {
+            let token = key.sign(purpose, "a", &Issuer::new("00ff", &[]));
+            let referer = format!("https://example.com/upload?signature={token}");
+            let cookie = format!("copied={token}");
+            let (_, head) = taken("GET", "/", &[("referer", &referer), ("cookie", &cookie)]);
+            assert_eq!(head.headers.keys().collect::<Vec<_>>(), ["host"], "{purpose:?}");
+        }
     }
 
     #[test]
