@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 use super::call::Call;
 #[cfg(test)]
 use super::call::Namespace;
+use super::json::spec::Resources;
 use super::json::values::{Time, convert_all, items, lower_case};
 use super::operation::{Operation, operations};
 use super::sse::{LAST_EVENT_ID, respond, with_json};
@@ -50,6 +51,10 @@ struct Event {
     changed: Vec<String>,
     volume: String,
     snapshot: String,
+    /// For an event that makes or changes an allocation, what it reserves. Null means its limits in full.
+    reservation: Option<Resources>,
+    /// For `sandbox_allocated`, the CDI names of the sandbox's devices.
+    assigned_devices: Vec<String>,
 }
 
 impl From<v1::Event> for Event {
@@ -70,6 +75,8 @@ impl From<v1::Event> for Event {
             changed: wire.changed,
             volume: wire.volume.map(|volume| volume.name).unwrap_or_default(),
             snapshot: wire.volume_snapshot.map(|snapshot| snapshot.name).unwrap_or_default(),
+            reservation: wire.reservation.map(Into::into),
+            assigned_devices: wire.assigned_devices,
         }
     }
 }

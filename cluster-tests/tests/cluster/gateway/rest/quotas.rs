@@ -47,6 +47,48 @@ async fn an_admin_changes_a_quota_and_its_users_read_it() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn the_ratios_of_a_quota_decide_what_later_sandboxes_reserve() {
+    let cluster = simulated(1, 4).await;
+    let gateways = Gateways::start(&cluster, 1).await;
+    let user = gateways.http(0);
+    let admin = user.with_token(&cluster.create_token("quotas", v1::Role::Admin, "").await);
+    let create = async |name: &str| {
+        let resources = json!({"cpu_millis": 1000, "memory_bytes": 96 << 20});
+        let spec =
+            json!({"name": name, "command": ["sleep", "600"], "mode": "strong", "resources": resources});
+        user.post("/v1/sandboxes", &spec).await.json(201)
+    };
+    let settings = |quota: Value| {
+        json!([quota["cpu_overcommit"], quota["memory_overcommit"], quota["devices"]["limit"]])
+    };
+    assert_eq!(settings(user.get("/v1/quota").await.json(200)), json!([1, 1, null]));
+    assert_eq!(create("full").await["reservation"], Value::Null);
+
+    let change = json!({"cpu_overcommit": 20, "memory_overcommit": 1.5, "devices": 3});
+    assert_eq!(settings(patch(&admin, "", change).await.json(200)), json!([20, 1.5, 3]));
+    let reservation = json!({"cpu_millis": 50, "memory_bytes": 64 << 20});
+    assert_eq!(create("dense").await["reservation"], reservation);
+    let history = user.get("/v1/sandboxes/dense/history").await.json(200);
+    let mut events = history["events"].as_array().unwrap().iter();
+    assert_eq!(
+        events.find(|event| event["type"] == "sandbox_allocated").unwrap()["reservation"],
+        reservation
+    );
+    assert_eq!(admin.get("/v1/capacity").await.json(200)["allocated"]["cpu_millis"], 1050);
+    assert_eq!(user.get("/v1/quota").await.json(200)["cpu_millis"]["used"], 2000);
+
+    for wrong in [json!(0.5), json!(1001), json!(1.0005), json!("2")] {
+        assert_eq!(
+            patch(&admin, "", json!({"cpu_overcommit": wrong})).await.json(400)["field"],
+            "cpu_overcommit"
+        );
+    }
+    let removal = json!({"cpu_overcommit": null, "devices": null});
+    assert_eq!(settings(patch(&admin, "", removal).await.json(200)), json!([1, 1.5, null]));
+    assert_eq!(user.get("/v1/sandboxes/dense").await.json(200)["reservation"], reservation);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_namespace_makes_the_ports_of_the_sdks_sandboxes_public() {
     let cluster = simulated(1, 8).await;
     cluster.cli("template create base -- sleep 600").await;

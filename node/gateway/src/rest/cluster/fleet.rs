@@ -53,6 +53,8 @@ struct Agent {
     draining: bool,
     /// What the agent has nearly run out of: `memory`, `disk` or `inodes`. It gets no new sandboxes meanwhile.
     pressure: Vec<String>,
+    /// It has overcommitted sandboxes, and its real use of CPU or memory is high. Placement prefers other agents.
+    busy: bool,
     pool: String,
     runtime: String,
     version: String,
@@ -63,9 +65,34 @@ struct Agent {
     runtime_classes: Vec<String>,
     /// The directories that the agent offers to containers.
     host_dirs: Vec<HostDir>,
+    /// The devices that it offers, and those that it no longer offers but a sandbox still holds.
+    devices: Vec<Device>,
+    /// Why it does not offer the devices of some CDI files.
+    device_errors: Vec<String>,
     total: Amount,
+    /// What its sandboxes reserve, which may be less than their limits.
     allocated: Amount,
     free: Amount,
+}
+
+/// A device that a sandbox asks for with `options.devices`.
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+struct Device {
+    /// Its CDI name.
+    #[cfg_attr(test, schema(examples("nvidia.com/gpu=0")))]
+    name: String,
+    /// The sandbox that holds it, as `NAMESPACE/NAME`. Empty if it is free.
+    sandbox: String,
+    sandbox_id: String,
+    /// The agent no longer offers it.
+    missing: bool,
+}
+
+impl From<v1::Device> for Device {
+    fn from(v1::Device { name, sandbox_id, sandbox, missing }: v1::Device) -> Self {
+        Self { name, sandbox, sandbox_id, missing }
+    }
 }
 
 /// A directory that a sandbox mounts with `options.mount_hosts`.
@@ -91,6 +118,7 @@ impl From<v1::Agent> for Agent {
             cordoned: wire.cordoned,
             draining: wire.drain.is_some(),
             pressure: wire.pressure,
+            busy: wire.busy,
             pool: wire.pool,
             runtime: wire.runtime,
             version: wire.version,
@@ -101,6 +129,8 @@ impl From<v1::Agent> for Agent {
             host_dirs: (wire.host_dirs.into_iter())
                 .map(|v1::HostDir { name, namespaces, writable }| HostDir { name, namespaces, writable })
                 .collect(),
+            devices: convert_all(wire.devices),
+            device_errors: wire.device_errors,
             total: wire.total.into(),
             allocated: wire.allocated.into(),
             free: wire.free.into(),
@@ -144,6 +174,7 @@ async fn get_agent(
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 struct ClusterCapacity {
     total: Amount,
+    /// What all sandboxes reserve, which may be less than their limits.
     allocated: Amount,
     /// What new sandboxes can use, on agents that are ready and not cordoned.
     free: Amount,

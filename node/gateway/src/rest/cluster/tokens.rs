@@ -17,7 +17,7 @@ pub(in crate::rest) fn routes() -> Vec<Operation> {
 
 enumeration! {
     /// What a token's sandboxes may use of their host.
-    Grant { HostNetwork, HostPorts, Process, Nesting }
+    Grant { HostNetwork, HostPorts, Process, Nesting, Devices }
 }
 
 #[derive(Serialize)]

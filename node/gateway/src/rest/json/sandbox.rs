@@ -120,6 +120,11 @@ pub(in crate::rest) struct Sandbox {
     working_dir: String,
     labels: BTreeMap<String, String>,
     resources: Resources,
+    /// What its allocation reserves of `resources`. Null if it has no allocation, or reserves its limits in full.
+    reservation: Option<Resources>,
+    /// The CDI names of the devices that its allocation holds, such as `nvidia.com/gpu=0`. It asks for them with
+    /// `options.devices`.
+    assigned_devices: Vec<String>,
     mode: Option<Mode>,
     failure_policy: Option<FailurePolicy>,
     recovery_timeout_seconds: u32,
@@ -195,6 +200,8 @@ impl From<v1::Sandbox> for Sandbox {
             working_dir: wire.working_dir,
             labels: wire.labels,
             resources: wire.resources.unwrap_or_default().into(),
+            reservation: wire.reservation.map(Into::into),
+            assigned_devices: wire.assigned_devices,
             recovery_timeout_seconds: wire.recovery_timeout_seconds,
             pool: wire.pool_ref,
             agent_selector: wire.agent_selector,

@@ -1,6 +1,7 @@
 //! Namespaces, with their quotas and their usage over time.
 
 pub(super) mod quotas;
+mod ratio;
 
 use sandkeeper_client::v1;
 use serde::{Deserialize, Serialize};

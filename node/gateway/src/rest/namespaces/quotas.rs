@@ -7,6 +7,7 @@ use sandkeeper_client::v1;
 use sandkeeper_vocabulary::fields::if_set;
 use serde::{Deserialize, Serialize};
 
+use super::ratio::Ratio;
 use crate::error::ApiError;
 use crate::request::extract::Json;
 use crate::rest::call::Call;
@@ -56,6 +57,12 @@ pub(super) struct Quota {
     cpu_millis: QuotaTotal,
     memory_bytes: QuotaTotal,
     storage_bytes: QuotaTotal,
+    /// The devices of all kinds together.
+    devices: QuotaTotal,
+    /// A new allocation reserves its CPU limit divided by this ratio. The totals count limits.
+    cpu_overcommit: Ratio,
+    /// The same for memory.
+    memory_overcommit: Ratio,
     /// What a sandbox gets if it sets no amount. A default that is null is the maximum.
     defaults: SandboxAmounts,
     max: SandboxAmounts,
@@ -92,6 +99,8 @@ impl From<v1::Quota> for Quota {
             max_build_disk_bytes,
             templates,
             public_traffic,
+            cpu_overcommit_millis,
+            memory_overcommit_millis,
         } = wire.rules.unwrap_or_default();
         let templates = templates.unwrap_or_default();
         Self {
@@ -100,6 +109,9 @@ impl From<v1::Quota> for Quota {
             cpu_millis: QuotaTotal { used: used.cpu_millis, limit: limits.cpu_millis },
             memory_bytes: QuotaTotal { used: used.memory_bytes, limit: limits.memory_bytes },
             storage_bytes: QuotaTotal { used: used.storage_bytes, limit: limits.storage_bytes },
+            devices: QuotaTotal { used: used.devices, limit: limits.devices },
+            cpu_overcommit: Ratio::from_millis(cpu_overcommit_millis),
+            memory_overcommit: Ratio::from_millis(memory_overcommit_millis),
             defaults: defaults.into(),
             max: max.into(),
             runtime_class,
@@ -161,6 +173,17 @@ struct QuotaUpdate {
     #[serde(deserialize_with = "present")]
     #[cfg_attr(test, schema(value_type = Option<u64>))]
     storage_bytes: Option<Option<u64>>,
+    #[serde(deserialize_with = "present")]
+    #[cfg_attr(test, schema(value_type = Option<u64>))]
+    devices: Option<Option<u64>>,
+    /// A change applies to later allocations. It has at most three decimals.
+    #[serde(deserialize_with = "present")]
+    #[cfg_attr(test, schema(value_type = Option<f64>, minimum = 1, maximum = 1000))]
+    cpu_overcommit: Option<Option<Ratio>>,
+    /// The same for memory.
+    #[serde(deserialize_with = "present")]
+    #[cfg_attr(test, schema(value_type = Option<f64>, minimum = 1, maximum = 1000))]
+    memory_overcommit: Option<Option<Ratio>>,
     defaults: AmountsUpdate,
     max: AmountsUpdate,
     #[serde(deserialize_with = "present")]
@@ -254,6 +277,7 @@ async fn update_quota(
         cpu_millis: unset.value("cpu_millis", update.cpu_millis),
         memory_bytes: unset.value("memory_bytes", update.memory_bytes),
         storage_bytes: unset.value("storage_bytes", update.storage_bytes),
+        devices: unset.value("devices", update.devices),
     };
     let rules = if_set(v1::SandboxRules {
         defaults: unset.amounts("defaults", &update.defaults),
@@ -267,6 +291,10 @@ async fn update_quota(
             runtime_class: unset.class("templates.runtime_class", update.templates.runtime_class),
         }),
         public_traffic: update.public_traffic.map(Option::unwrap_or_default),
+        cpu_overcommit_millis: unset.value("cpu_overcommit_millis", update.cpu_overcommit).map(Ratio::millis),
+        memory_overcommit_millis: unset
+            .value("memory_overcommit_millis", update.memory_overcommit)
+            .map(Ratio::millis),
     });
     let request = v1::SetQuotaRequest { limits: Some(limits), rules, unset: unset.0, ..selection(&call)? };
     Ok(Json(call.client().set_quota(request).await?.quota.unwrap_or_default().into()))
