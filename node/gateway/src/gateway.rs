@@ -159,18 +159,22 @@ impl Gateway {
         &self.0.tasks
     }
 
-    /// A client with a user's rights in `namespace`, for a request that the gateway has authorized itself. It has only
-    /// those of the gateway's grants that `issuer` has too, and its calls end with the issuer's token. Events record `actor`.
+    /// A client with a user's rights in `namespace` and all of the gateway's grants, for a request that the gateway has
+    /// authorized itself. Events record `actor`.
+    pub(crate) fn acting_in(&self, namespace: &str, actor: &str) -> Result<Client, ApiError> {
+        let client = audit::attributed(&self.0.client).acting_for(namespace, actor);
+        client.map_err(|error| ApiError::invalid("namespace", error))
+    }
+
+    /// Like [`Self::acting_in`], but the client has only those grants that `issuer` has too, and its calls end with the
+    /// issuer's token.
     pub(crate) fn acting_for(
         &self,
         namespace: &str,
         actor: &str,
         issuer: &Issuer,
     ) -> Result<Client, ApiError> {
-        let client = audit::attributed(&self.0.client)
-            .with_acting_grants(issuer.grants())
-            .acting_for(namespace, actor);
-        let client = client.map_err(|error| ApiError::invalid("namespace", error))?;
+        let client = self.acting_in(namespace, actor)?.with_acting_grants(issuer.grants());
         let Some(id) = issuer.token_id() else { return Ok(client) };
         client.with_acting_token(id).map_err(|error| ApiError::unauthenticated(error.to_string()))
     }

@@ -6,6 +6,7 @@ mod commands;
 mod console;
 mod continuity;
 mod dead_agents;
+mod devices;
 mod dns;
 mod e2b;
 mod egress;

@@ -28,7 +28,6 @@ use super::view::View;
 use crate::admission::{Admission, claim_of};
 use crate::config::CallbackHost;
 use crate::gateway::Gateway;
-use crate::tokens::signing::Issuer;
 
 pub(super) const TRIES: u32 = 3;
 /// The deadline of each try.
@@ -126,7 +125,7 @@ impl Callbacks {
     /// `None`: it is left to another gateway, or to a later search.
     fn take_over(self: &Arc<Self>, due: &v1::JobCallback) -> Option<Callback> {
         let url = check_url(&due.url, &self.gateway.config().judge0.callback_hosts).ok()?;
-        let client = self.gateway.acting_for(&due.namespace, "Judge0 callback", &Issuer::GATEWAY).ok()?;
+        let client = self.gateway.acting_in(&due.namespace, "Judge0 callback").ok()?;
         self.admit(client, Claim::namespace(&due.namespace), url).ok()
     }
 

@@ -217,8 +217,12 @@ impl Gatekeeper {
                 exposure.ok_or_else(|| ApiError::not_found(format!("sandbox {id} no longer exists")))?
             };
             let actor = format!("preview of port {}", key.port);
-            let issuer = if let Proof::SignedToken(issuer) = &key.proof { issuer } else { &Issuer::GATEWAY };
-            let client = self.gateway.acting_for(&exposure.destination.namespace, &actor, issuer)?;
+            let namespace = &exposure.destination.namespace;
+            let client = if let Proof::SignedToken(issuer) = &key.proof {
+                self.gateway.acting_for(namespace, &actor, issuer)?
+            } else {
+                self.gateway.acting_in(namespace, &actor)?
+            };
             (exposure.destination.clone(), client)
         };
         let claim = callers_claim.unwrap_or_else(|| Claim::namespace(&namespace));

@@ -12,6 +12,8 @@ use sandkeeper_pki::gateway_token::{Claims, grant_bits};
 use sandkeeper_vocabulary::tokens::{BUILD_FILES_PREFIX, PREVIEW_PREFIX, SANDBOX_PREFIX, VOLUME_PREFIX};
 
 /// The position of a grant is its bit in [`Issuer`]. Issued tokens depend on it.
+///
+/// `devices` has no bit, because a signed message has only four. The cluster reads that grant from the issuer's token.
 const GRANTS: [v1::Grant; 4] =
     [v1::Grant::HostNetwork, v1::Grant::HostPorts, v1::Grant::Process, v1::Grant::Nesting];
 /// The length of an encoded MAC.
@@ -26,10 +28,6 @@ pub(crate) struct Issuer {
 }
 
 impl Issuer {
-    /// Leaves the gateway all of its own grants, and depends on no token. It omits `nesting`, which `process` includes and
-    /// older control nodes reject.
-    pub(crate) const GATEWAY: Self = Self { grants: 0b0111, token_id: String::new() };
-
     pub(crate) fn new(token_id: &str, grants: &[i32]) -> Self {
         Self { grants: grant_bits(grants), token_id: token_id.to_owned() }
     }
@@ -147,6 +145,15 @@ mod tests {
         let token = "sks_gPa-dLXvTBLrSJMt_ql_ya15KvChKaUHipjNUSodB8E";
         let issuer = SigningKey::from_secret(b"one").verify(Purpose::Sandbox, "a", token);
         assert_eq!(issuer, Some(Issuer::new("", &[v1::Grant::Process.into()])));
+    }
+
+    #[test]
+    fn the_grant_for_devices_does_not_change_a_token() {
+        let process = v1::Grant::Process.into();
+        assert_eq!(
+            Issuer::new("00ff", &[process, v1::Grant::Devices.into()]),
+            Issuer::new("00ff", &[process])
+        );
     }
 
     #[test]

@@ -120,7 +120,7 @@ pub(super) async fn start(
         provision::with_nesting_of(&base, previous_settings)
     } else {
         let rules = Box::pin(caller.client.sandbox_rules(caller.namespace())).await?;
-        warm_min = rules.templates.as_ref().and_then(|defaults| defaults.warm_min);
+        warm_min = defaults::warm_min(&base, &rules);
         defaults::apply(base, rules)
     };
     let mut spec = with_workload(settings, provision::spec());
