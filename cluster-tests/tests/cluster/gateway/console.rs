@@ -2,7 +2,7 @@
 
 use cluster_tests::{Cluster, ClusterOptions, Security};
 
-use super::harness::{Containers, Gateways, Scripts};
+use super::harness::{Containers, Gateways, Scripts, offer_devices};
 use crate::builds::harness::{BASE, options, start};
 
 #[tokio::test(flavor = "multi_thread")]
@@ -31,6 +31,16 @@ async fn the_console_shows_templates_images_builds_and_volumes() {
 #[ignore = "needs root, crun, Chromium, and Python with the pinned packages"]
 async fn the_console_shows_jobs() {
     test_with_containers("test_console_jobs.py").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root, loop devices, crun, jq, Chromium, and Python with the pinned packages"]
+async fn the_console_shows_reservations_and_devices() {
+    let mut cluster = start(ClusterOptions { security: Security::default(), ..options(1, 1) }).await;
+    offer_devices(&mut cluster).await;
+    let gateways = Gateways::start(&cluster, 1).await;
+    let scripts = Scripts::new(&cluster, &gateways).env("SANDKEEPER_TEST_IMAGE", BASE);
+    scripts.pytest(&["test_console_capacity.py"]).await;
 }
 
 async fn test_with_containers(script: &str) {

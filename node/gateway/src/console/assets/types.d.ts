@@ -60,12 +60,42 @@ export interface Agent {
     status: string;
     cordoned: boolean;
     pressure: string[];
+    busy: boolean;
     draining: boolean;
     pool: string;
     runtime: string;
     lost_since: string | null;
     total: Amount;
     allocated: Amount;
+    devices: Device[];
+    device_errors: string[];
+}
+
+export interface Device {
+    name: string;
+    sandbox: string;
+    sandbox_id: string;
+    missing: boolean;
+}
+
+export interface QuotaTotal {
+    used: number;
+    limit: number | null;
+}
+
+export interface Namespace {
+    name: string;
+    waiting: number;
+    quota: {
+        inherited: boolean;
+        sandboxes: QuotaTotal;
+        cpu_millis: QuotaTotal;
+        memory_bytes: QuotaTotal;
+        storage_bytes: QuotaTotal;
+        devices: QuotaTotal;
+        cpu_overcommit: number;
+        memory_overcommit: number;
+    };
 }
 
 export interface Capacity {
@@ -190,6 +220,11 @@ export interface EgressLog {
     recording: boolean;
 }
 
+export interface Resources {
+    cpu_millis: number | null;
+    memory_bytes: number | null;
+}
+
 export interface Sandbox {
     id: string;
     namespace: string;
@@ -211,10 +246,12 @@ export interface Sandbox {
     args: string[];
     envs: Record<string, string>;
     labels: Record<string, string>;
-    resources: { cpu_millis: number | null; memory_bytes: number | null };
+    resources: Resources;
+    reservation: Resources | null;
+    assigned_devices: string[];
     network: string | null;
     egress: { allow: string[] } | null;
-    options?: { egress_deny?: string[]; egress_headers?: string[] };
+    options?: { egress_deny?: string[]; egress_headers?: string[]; devices?: string[] };
     saved_on_machine: string;
     revision: number;
     volumes: { volume: string; path: string }[];
@@ -299,6 +336,7 @@ export interface ClusterEvent {
     exit_code: number | null;
     volume: string;
     snapshot: string;
+    assigned_devices: string[];
 }
 
 export interface Exit {

@@ -1,4 +1,4 @@
-// The agents, with their allocated capacity as bars.
+// The agents, with their reserved capacity as bars.
 
 /** @import { Status } from "../status.js" */
 /** @import { Agent, Amount, Capacity } from "../types.js" */
@@ -13,7 +13,7 @@ export function agentsCard(status, signal) {
     const draw = () => update(body, agentTable(status.capacity));
     status.changes.listen(draw, signal);
     draw();
-    return card("Agents", body, muted("Allocated of total"));
+    return card("Agents", body, muted("Reserved of total. A sandbox may reserve less than its limits."));
 }
 
 /** @param {Capacity | undefined} capacity */
@@ -27,11 +27,7 @@ function agentTable(capacity) {
             ["Status", statusBadge],
             ["Pool", ({ pool }) => pool, "optional"],
             ["Runtime", ({ runtime }) => runtime, "optional"],
-            [
-                "Slots",
-                (agent) =>
-                    bar(agent, "slots", "Slots", (used, total) => `${number(used)} / ${number(total)}`),
-            ],
+            ["Slots", (agent) => bar(agent, "slots", "Slots", counts)],
             [
                 "CPUs",
                 (agent) =>
@@ -42,6 +38,7 @@ function agentTable(capacity) {
                 "Disk",
                 (agent) => bar(agent, "disk_bytes", "Disk", bytes),
             ],
+            agents.some(({ devices }) => devices.length) && ["Devices", deviceBar],
         ]),
         agent_count > agents.length &&
             empty(
@@ -53,16 +50,29 @@ function agentTable(capacity) {
 }
 
 /** @param {Agent} agent */
-function statusBadge({ status, lost_since, draining, cordoned, pressure }) {
+function statusBadge({ status, lost_since, draining, cordoned, pressure, busy }) {
     if (status === "lost") return badge("bad", `Lost for ${age(lost_since)}`);
     if (pressure.length > 0) return badge("warning", `Short of ${pressure.join(" and ")}`);
     if (draining) return badge("busy", "Draining");
-    return cordoned ? badge("warning", "Cordoned") : badge("good", "Ready");
+    if (cordoned) return badge("warning", "Cordoned");
+    return busy ? badge("busy", "Busy") : badge("good", "Ready");
 }
 
-/** @param {Agent} agent @param {keyof Amount} kind @param {string} title @param {(used: number, total: number) => string} format */
-function bar({ id, allocated, total }, kind, title, format) {
-    const [value, max] = [allocated[kind], total[kind]];
+/** @typedef {(used: number, total: number) => string} Format */
+
+/** @type {Format} */
+const counts = (used, total) => `${number(used)} / ${number(total)}`;
+
+/** @param {Agent} agent @param {keyof Amount} kind @param {string} title @param {Format} format */
+const bar = ({ id, allocated, total }, kind, title, format) =>
+    meterOf(id, title, allocated[kind], total[kind], format);
+
+/** @param {Agent} agent */
+const deviceBar = ({ id, devices }) =>
+    meterOf(id, "Devices", devices.filter(({ sandbox_id }) => sandbox_id).length, devices.length, counts);
+
+/** @param {string} id @param {string} title @param {number} value @param {number} max @param {Format} format */
+function meterOf(id, title, value, max, format) {
     if (!max) return "–";
     const text = format(value, max);
     const meter = h("meter", {

@@ -48,7 +48,8 @@ export function collectionView({ title, command, key, searched, columns }) {
  * @template Row
  * @param {Api} api
  * @param {AbortSignal} signal
- * @param {Collection<Row> & { batchSize?: number, filtersNamespace?: boolean }} collection
+ * @param {Collection<Row> & { batchSize?: number, filtersNamespace?: boolean, isClusterWide?: boolean }} collection
+ *     The route of a cluster-wide collection takes no namespace.
  */
 export function collectionPage(api, signal, collection) {
     const name = collection.title.toLowerCase();
@@ -60,7 +61,8 @@ export function collectionPage(api, signal, collection) {
     /** @param {AbortSignal} run */
     const load = async (run) => {
         const page_size = collection.batchSize ?? "";
-        const query = { namespace: namespace.value.trim() || "*", page_size, page_token: "" };
+        const scope = collection.isClusterWide ? "" : namespace.value.trim() || "*";
+        const query = { namespace: scope, page_size, page_token: "" };
         const batches = [];
         do {
             /** @type {Record<string, Row[]> & { next_page_token?: string }} */

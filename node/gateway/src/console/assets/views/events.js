@@ -4,7 +4,7 @@
 /** @import { ClusterEvent } from "../types.js" */
 import { h, update } from "../dom.js";
 import { KEPT_EVENTS } from "../feed.js";
-import { clock, number, words } from "../format.js";
+import { clock, number, some, words } from "../format.js";
 import { listLink, sandboxLink } from "../links.js";
 import { badge, button, clipped, empty, field, muted, table } from "../widgets.js";
 
@@ -17,7 +17,11 @@ export function eventsPage({ feed }, signal) {
     const draw = () => {
         const wanted = search.value.trim().toLowerCase();
         const matching = (paused ?? feed.events).filter((event) =>
-            [words(event.type), ...Object.values(event)].join(" ").toLowerCase().includes(wanted),
+            [words(event.type), ...Object.values(event).flat()]
+                .filter((value) => typeof value !== "object")
+                .join(" ")
+                .toLowerCase()
+                .includes(wanted),
         );
         update(body, eventTable(matching, "full"));
     };
@@ -68,4 +72,7 @@ function subject({ reason, sandbox_id, namespace, name, agent_id, volume, snapsh
 }
 
 /** @param {ClusterEvent} event */
-const details = ({ reason, sandbox_id, agent_id }) => reason || (sandbox_id && agent_id && `on ${agent_id}`);
+function details({ reason, sandbox_id, agent_id, assigned_devices }) {
+    const devices = assigned_devices.length > 0 ? ` with ${some(assigned_devices)}` : "";
+    return reason || (sandbox_id && agent_id && `on ${agent_id}${devices}`);
+}

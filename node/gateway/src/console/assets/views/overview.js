@@ -1,4 +1,4 @@
-// The first page: totals, members, agents, templates and the latest events.
+// The first page: totals, members, agents, devices, templates and the latest events.
 
 /** @import { Session } from "../session.js" */
 /** @import { Status } from "../status.js" */
@@ -8,6 +8,7 @@ import { number } from "../format.js";
 import { card, empty, table, total } from "../widgets.js";
 import { agentsCard } from "./agents.js";
 import { firstCommandCard } from "./create.js";
+import { devicesCard } from "./devices.js";
 import { eventTable } from "./events.js";
 import { membersCard } from "./members.js";
 import { POOL_COLUMNS, byUrgency } from "./templates.js";
@@ -33,7 +34,9 @@ export function overviewPage(session, signal) {
     return [
         h("h1", { class: "unseen" }, "Overview"),
         firstCommandCard(session, signal),
-        ...(seesFleet ? [totals, membersCard(session, signal), agentsCard(status, signal)] : []),
+        ...(seesFleet
+            ? [totals, membersCard(session, signal), agentsCard(status, signal), devicesCard(status, signal)]
+            : []),
         h(
             "div",
             { class: "halves" },

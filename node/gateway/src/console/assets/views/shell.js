@@ -10,6 +10,7 @@ import { buildPage, buildsPage } from "./builds.js";
 import { eventsPage } from "./events.js";
 import { jobPage, jobsPage } from "./jobs.js";
 import { listPage } from "./list.js";
+import { namespacesPage } from "./namespaces.js";
 import { overviewPage } from "./overview.js";
 import { sandboxPage } from "./sandbox/page.js";
 import { imagesPage, volumesPage } from "./storage.js";
@@ -25,6 +26,7 @@ const TABS = {
     images: "Images",
     builds: "Builds",
     volumes: "Volumes",
+    namespaces: "Namespaces",
     usage: "Usage",
     events: "Events",
     tokens: "Tokens",
@@ -106,6 +108,7 @@ function currentPage(session, signal) {
     if (page === "templates") return templatesPage(session, signal);
     if (page === "images") return imagesPage(session, signal);
     if (page === "volumes") return volumesPage(session, signal);
+    if (page === "namespaces") return namespacesPage(session, signal);
     if (page === "usage") return usagePage(session, signal);
     if (page === "events") return eventsPage(session, signal);
     if (page === "tokens") return tokensPage(session, signal);

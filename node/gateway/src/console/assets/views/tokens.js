@@ -17,6 +17,7 @@ const ROLES = {
 };
 const GRANTS = {
     nesting: "May run Docker in a sandbox",
+    devices: "May use devices, such as GPUs",
     host_ports: "May choose ports of the host",
     host_network: "May use the host's network",
     process: "May run processes without isolation",

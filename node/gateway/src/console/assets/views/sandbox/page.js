@@ -114,8 +114,10 @@ function detailsOf(sandbox) {
         ["Image digest", sandbox.image_digest && digest(sandbox.image_digest)],
         ["Command", command && h("code", { class: "line" }, command)],
         ["Exit code", exit_code !== null && String(exit_code)],
-        ["CPUs", resources.cpu_millis ? cpus(resources.cpu_millis) : ""],
-        ["Memory", resources.memory_bytes ? bytes(resources.memory_bytes) : ""],
+        ["CPUs", limit(resources.cpu_millis, sandbox.reservation?.cpu_millis, cpus)],
+        ["Memory", limit(resources.memory_bytes, sandbox.reservation?.memory_bytes, bytes)],
+        ["Devices", lines(sandbox.options?.devices ?? [])],
+        ["Assigned devices", lines(sandbox.assigned_devices)],
         ["Endpoints", lines(sandbox.endpoints)],
         ["Volumes", lines(sandbox.volumes.map(({ volume, path }) => `${volume} at ${path}`))],
         // Values are left out, because they often are credentials and screens are shared.
@@ -126,4 +128,15 @@ function detailsOf(sandbox) {
         ["Created", create_time && [clock(create_time), muted(` · ${age(create_time)} ago`)]],
         ["Expires", expire_time && clock(expire_time)],
     ]);
+}
+
+/**
+ * A limit, with its reservation if that is smaller.
+ * @param {number | null} value @param {number | null | undefined} reserved
+ * @param {(value: number) => string} format
+ */
+function limit(value, reserved, format) {
+    if (!value) return "";
+    if (!reserved || reserved >= value) return format(value);
+    return [format(value), muted(` · reserves ${format(reserved)}`)];
 }
