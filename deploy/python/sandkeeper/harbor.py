@@ -74,6 +74,7 @@ class Environment(ComposeServiceOpsMixin, BaseEnvironment):
     @property
     def capabilities(self) -> EnvironmentCapabilities:
         return EnvironmentCapabilities(
+            gpus=True,
             disable_internet=True,
             network_allowlist=True,
             network_allowlist_hostnames=True,
@@ -121,6 +122,12 @@ class Environment(ComposeServiceOpsMixin, BaseEnvironment):
         spec = _egress(self.network_policy)
         if self.options.limit_storage and self._effective_storage_mb:
             spec["disk"] = f"{self._effective_storage_mb}MiB"
+        gpus = self._effective_gpus
+        if gpus and (types := self.task_env_config.gpu_types):
+            self.logger.warning(
+                f"Sandkeeper cannot select a GPU type, and ignores gpu_types={types}. "
+                'To choose the agents, set "pool" in SANDKEEPER_EVAL_SANDBOX.'
+            )
 
         try:
             name = self.environment_name
@@ -128,12 +135,18 @@ class Environment(ComposeServiceOpsMixin, BaseEnvironment):
                 project = self._project(image)
                 mounts = _main_service(volumes=[f"{path}:{path}" for path in self._mount_targets()])
                 self._containers = await launch.up(
-                    self._sandbox, spec, project, name, cache, self._is_secret, only_with_docker=[mounts]
+                    self._sandbox,
+                    spec,
+                    project,
+                    name,
+                    cache,
+                    self._is_secret,
+                    only_with_docker=[mounts],
+                    gpus=gpus,
                 )
             else:
-                self._containers = {
-                    "main": await container.up(self._sandbox, spec, self._service(image), name, cache)
-                }
+                service = self._service(image).with_default_gpus(gpus)
+                self._containers = {"main": await container.up(self._sandbox, spec, service, name, cache)}
         except asyncio.CancelledError:
             self.logger.warning(
                 "The start was cancelled. Waiting for capacity counts towards the build timeout, "

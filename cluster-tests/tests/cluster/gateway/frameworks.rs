@@ -12,7 +12,7 @@ use cluster_tests::{Cluster, ClusterOptions, eventually_for};
 use sandkeeper_client::v1;
 use test_networks::alone;
 
-use super::harness::{Gateways, Scripts};
+use super::harness::{Gateways, Scripts, offer_devices};
 use super::interpreter::harness::Packages;
 use super::laptop::Laptop;
 use crate::builds::harness::{BASE, docker_root, options, pack, start};
@@ -64,7 +64,7 @@ fn published_clients_pass_their_own_tests() {
     });
 }
 
-/// Runs these Python tests on an agent that allows nesting.
+/// Runs these Python tests on an agent that allows nesting, and has stand-in devices.
 fn test_with_docker(slots: u64, files: &'static [&'static str]) {
     let root = docker_root();
     alone(move || async move {
@@ -73,7 +73,8 @@ fn test_with_docker(slots: u64, files: &'static [&'static str]) {
         fs::write(world.pages().join("Packages"), "").unwrap();
         let mut options = ClusterOptions { slots, ..Mirror::options(1, 1) };
         options.agent_flags.push("--allow-nesting".to_owned());
-        let cluster = start(options).await;
+        let mut cluster = start(options).await;
+        offer_devices(&mut cluster).await;
         let gateways = Gateways::start(&cluster, 1).await;
         run(cluster.admin_command("image import --name docker-root").arg(pack(&root, cluster.folder())));
         let scripts = scripts(&cluster, &gateways).await.within(2 * TIME_LIMIT);
@@ -83,7 +84,7 @@ fn test_with_docker(slots: u64, files: &'static [&'static str]) {
 }
 
 #[test]
-#[ignore = "needs root, crun, nft, iproute2, debootstrap, Python with the pinned packages and the frameworks"]
+#[ignore = "needs root, crun, nft, iproute2, jq, loop devices, debootstrap, Python with the pinned packages and the frameworks"]
 fn the_wheels_adapters_run_harbor_and_inspect() {
     test_with_docker(
         3,
@@ -96,7 +97,7 @@ fn the_wheels_adapters_run_harbor_and_inspect() {
 }
 
 #[test]
-#[ignore = "needs root, crun, nft, iproute2, debootstrap, Python with the pinned packages and the frameworks"]
+#[ignore = "needs root, crun, nft, iproute2, jq, loop devices, debootstrap, Python with the pinned packages and the frameworks"]
 fn the_wheels_adapters_give_the_results_of_the_frameworks_docker_providers() {
     test_with_docker(16, &["../frameworks/test_as_docker.py"]);
 }

@@ -14,7 +14,7 @@ import time
 from pathlib import Path
 from typing import Any
 
-from . import cli, docker_images, images
+from . import cli, devices, docker_images, images
 from .cache import Cache
 from .cli import SandkeeperError
 from .compose_files import ROOT, Project, template
@@ -47,6 +47,9 @@ async def up(
     """Start the sandbox and the project, and return the services that keep running."""
     model = await project.model(cache, sandbox.framework)
     services = model["services"]
+    for name, service in services.items():
+        if devices.reservations(service):
+            raise devices.unavailable_in_docker(name)
     built = await _build(services, cache)
     wanted = sorted(set(built.values()))
     mounts = await docker_images.mounts(wanted, services.values(), cache)

@@ -5,12 +5,13 @@ from __future__ import annotations
 import ipaddress
 import re
 from collections.abc import Callable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
 import yaml
 
+from . import devices
 from .compose import limits
 from .compose_files import ROOT, Project
 from .health import from_compose
@@ -20,7 +21,7 @@ from .sandbox import Spec
 _APPLIED = {
     *("image", "build", "command", "entrypoint", "working_dir", "environment", "env_file", "user", "init"),
     *("healthcheck", "hostname", "extra_hosts", "network_mode", "networks", "platform", "security_opt"),
-    *("cpus", "mem_limit", "deploy", "shm_size", "pull_policy"),
+    *("cpus", "mem_limit", "deploy", "gpus", "shm_size", "pull_policy"),
 }
 # A task cannot observe these.
 _WITHOUT_EFFECT = {
@@ -51,6 +52,14 @@ class Service:
     # The fields that override the image's.
     healthcheck: dict[str, Any] = field(default_factory=dict)
     platform: str | None = None
+
+    @property
+    def has_devices(self) -> bool:
+        return "gpus" in self.spec or "device" in self.spec
+
+    def with_default_gpus(self, count: int) -> Service:
+        """As in Harbor's Docker environment, the service's own reservation of GPUs takes precedence."""
+        return replace(self, spec={"gpus": count, **self.spec}) if count else self
 
 
 def read(project: Project, is_secret: Callable[[str], bool] = lambda _: False) -> Service:
@@ -109,6 +118,7 @@ def describe(
         "env": {key: value for key, value in env.items() if key not in secret},
         "secret-env": {key: env[key] for key in secret},
         **_limits(service),
+        **devices.flags(name, service),
         **_network(service, networks),
     }
     settings = {
@@ -158,8 +168,10 @@ def _build(section: dict[str, Any], directory: Path) -> dict[str, Any]:
 
 def _limits(service: dict[str, Any]) -> Spec:
     _require_only(service.get("deploy", {}), {"resources"})
-    for section in service.get("deploy", {}).get("resources", {}).values():
-        _require_only(section, {"cpus", "memory"})
+    for name, section in service.get("deploy", {}).get("resources", {}).items():
+        _require_only(
+            section, {"cpus", "memory", "devices"} if name == "reservations" else {"cpus", "memory"}
+        )
     cpus, memory = limits(service)
     return {"cpu": cpus or None, "memory": _bytes(memory) or None}
 

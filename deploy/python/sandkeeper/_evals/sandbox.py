@@ -69,7 +69,7 @@ class Sandbox:
         if not self._renewer:
             self._renewer = threading.Thread(target=self._renew, args=(ttl,), daemon=True)
             self._renewer.start()
-        size = ", ".join(f"{key} {spec[key]}" for key in ("cpu", "memory") if spec.get(key))
+        size = ", ".join(f"{key} {spec[key]}" for key in ("cpu", "memory", "gpus") if spec.get(key))
         action = f"start {self.name} with {size or 'no limits'}"
         if "template" in spec:
             variables = cli.Variables()

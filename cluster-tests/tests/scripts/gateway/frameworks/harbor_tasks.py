@@ -1,5 +1,6 @@
 """Harbor tasks. Each scores 1 only if the environment honours what its name says."""
 
+import json
 import os
 
 ONE, OTHER = os.environ["SANDKEEPER_TEST_WEB_SERVERS"].split(",")
@@ -129,4 +130,37 @@ COMPOSE = {
         compose=SEED,
         files={"seed.env": "SEED=42"},
     ),
+}
+
+
+def reserving(*devices, service="main", **keys):
+    deploy = {"resources": {"reservations": {"devices": devices}}}
+    return json.dumps({"services": {service: {"deploy": deploy, **keys}}})
+
+
+def has(gpus, disks=0):
+    """The first line of a stand-in device is its name."""
+    count = 'count() { for node in /dev/$1[0-9]; do head -n1 $node; done | grep -c "^$1"; }'
+    return f'{count}; [ "$(count nvidia) $(count disk)" = "{gpus} {disks}" ]'
+
+
+ONE_GPU = "[environment]\ngpus = 1\n"
+NVIDIA = {"driver": "nvidia", "count": 2, "capabilities": ["gpu", "utility"]}
+DISK = {"driver": "cdi", "count": 1, "capabilities": ["example.com/disk"]}
+
+DEVICES = {
+    "none": task(has(0)),
+    "gpus": task(has(1), settings=f'{ONE_GPU}gpu_types = ["H100"]'),
+    "compose-wins": task(has(2), settings=ONE_GPU, compose=reserving(NVIDIA)),
+    "gpus-and-disk": task(has(1, disks=1), settings=ONE_GPU, compose=reserving(DISK)),
+    "short": task(has(1), compose="services: {main: {gpus: [{count: 1}]}}"),
+}
+
+# By a part of the error.
+UNAVAILABLE_DEVICES = {
+    "`device_ids`": task("true", compose=reserving({"driver": "cdi", "device_ids": ["nvidia.com/gpu=0"]})),
+    "set `count`": task("true", compose="services: {main: {gpus: all}}"),
+    "gpus 3": task("true", settings="[environment]\ngpus = 3"),
+    "service main: Docker": task("true", settings=ONE_GPU, compose=REDIS),
+    "service db: Docker": task("true", compose=reserving(NVIDIA, service="db", image="task-base")),
 }

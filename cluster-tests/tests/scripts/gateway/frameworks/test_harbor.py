@@ -1,11 +1,11 @@
-"""The wheel's environment for Harbor, on a cluster with three slots."""
+"""The wheel's environment for Harbor, on a cluster with three slots and two stand-in GPUs."""
 
 import signal
 import time
 
 import pytest
 from environments import eventually, harbor_rewards, sandboxes, sandkeeper, write_files
-from harbor_tasks import COMPOSE, REDIS, SINGLE, task
+from harbor_tasks import COMPOSE, DEVICES, REDIS, SINGLE, UNAVAILABLE_DEVICES, task
 
 RUN = "harbor run -p tasks -a oracle -e sandkeeper.harbor:Environment -n 10 --yes --timeout-multiplier 3"
 
@@ -50,6 +50,19 @@ def test_a_broken_environment_reports_its_cause(docker, harbor, tmp_path):
     harbor({f"task{number}": files for number, files in enumerate(broken.values())}).wait()
     messages = [error["exception_message"] for error in harbor_rewards(tmp_path)]
     assert all(any(cause in message for message in messages) for cause in broken), messages
+    assert sandboxes() == []
+
+
+def test_tasks_get_the_devices_that_they_reserve(harbor, tmp_path):
+    harbor(DEVICES).wait()
+    assert harbor_rewards(tmp_path) == [1] * len(DEVICES), logs(tmp_path) + logs(tmp_path, "exception.txt")
+    assert "ignores gpu_types" in logs(tmp_path, "trial.log")
+
+
+def test_a_reservation_that_cannot_be_honoured_reports_its_cause(docker, harbor, tmp_path):
+    harbor({f"task{number}": files for number, files in enumerate(UNAVAILABLE_DEVICES.values())}).wait()
+    messages = [error["exception_message"] for error in harbor_rewards(tmp_path)]
+    assert all(any(cause in message for message in messages) for cause in UNAVAILABLE_DEVICES), messages
     assert sandboxes() == []
 
 

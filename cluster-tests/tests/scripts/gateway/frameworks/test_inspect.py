@@ -60,6 +60,14 @@ def test_one_plain_service_runs_without_docker(evaluate):
     assert evaluate("scripts", config, where, memory) == [["/etc b 1", str(256 << 20)]]
 
 
+def test_a_plain_service_gets_the_gpus_that_it_reserves(evaluate):
+    devices = [{"driver": "nvidia", "count": 2, "capabilities": ["gpu"]}]
+    deploy = {"resources": {"reservations": {"devices": devices}}}
+    config = json.dumps({"services": {"default": {"build": ".", "command": "sleep 600", "deploy": deploy}}})
+    # The second sample waits for the GPUs of the first.
+    assert evaluate("scripts", config, ":head -n1 /dev/nvidia1", samples=2) == [["nvidia1"]] * 2
+
+
 def test_each_sample_has_its_own_services(docker, evaluate):
     scripts = [":redis-cli -h db append key $COLOR$PARITY", "db:redis-cli get key"]
     assert evaluate("scripts", "compose.yaml", *scripts, samples=4) == [["4", "red0"], ["4", "red1"]] * 2
