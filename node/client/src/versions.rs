@@ -73,3 +73,7 @@ pub const SDK_DEFAULTS: u64 = 19;
 pub const PACKAGE_RULES: u64 = 19;
 /// Hardening as a setting of the cluster, and rotations of keys with one command.
 pub const PROTECTION: u64 = 19;
+/// The overcommit ratios of a quota.
+pub const RESERVATIONS: u64 = 19;
+/// The option `devices`, the grant `devices`, and a quota's limit on devices.
+pub const DEVICES: u64 = 19;

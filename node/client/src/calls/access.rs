@@ -5,7 +5,7 @@ use sandkeeper_proto::v1;
 use super::change;
 use crate::client::{Client, Kind, Retry};
 use crate::error::ClientError;
-use crate::versions::{BUILD_DISK, NESTING, STOP_ON_EXPIRY, TEAMS};
+use crate::versions::{BUILD_DISK, DEVICES, NESTING, RESERVATIONS, STOP_ON_EXPIRY, TEAMS};
 
 /// A mutation without a request ID that has the same effect when it is repeated.
 pub(super) const IDEMPOTENT: Kind = Kind { retry: Retry::SameId, ..Kind::SHORT };
@@ -23,6 +23,9 @@ impl Client {
         &self,
         mut request: v1::CreateTokenRequest,
     ) -> Result<v1::CreateTokenResponse, ClientError> {
+        if request.grants.contains(&i32::from(v1::Grant::Devices)) {
+            self.require_version(DEVICES, "the grant `devices`").await?;
+        }
         if request.grants.contains(&i32::from(v1::Grant::Nesting)) {
             self.require_version(NESTING, "the grant `nesting`").await?;
         }
@@ -110,6 +113,19 @@ impl Client {
 
     /// Changes the quota of a namespace, or the default quota.
     pub async fn set_quota(&self, request: v1::SetQuotaRequest) -> Result<v1::SetQuotaResponse, ClientError> {
+        let is_unset = |name: &str| request.unset.iter().any(|unset| unset == name);
+        let sets_ratio = |rules: &v1::SandboxRules| {
+            rules.cpu_overcommit_millis.is_some() || rules.memory_overcommit_millis.is_some()
+        };
+        if request.rules.as_ref().is_some_and(sets_ratio)
+            || is_unset("cpu_overcommit_millis")
+            || is_unset("memory_overcommit_millis")
+        {
+            self.require_version(RESERVATIONS, "an overcommit ratio").await?;
+        }
+        if request.limits.is_some_and(|limits| limits.devices.is_some()) || is_unset("devices") {
+            self.require_version(DEVICES, "a limit on devices").await?;
+        }
         if request.rules.as_ref().is_some_and(|rules| rules.stop_on_expiry.is_some()) {
             self.require_version(STOP_ON_EXPIRY, "stop_on_expiry").await?;
         }

@@ -54,6 +54,9 @@ impl Client {
         &self,
         request: v1::SignUpSshKeyRequest,
     ) -> Result<v1::SignUpSshKeyResponse, ClientError> {
+        if request.limits.is_some_and(|limits| limits.devices.is_some()) {
+            self.require_version(crate::versions::DEVICES, "a limit on devices").await?;
+        }
         self.unary(IDEMPOTENT, &request).await
     }
 

@@ -48,6 +48,7 @@ async fn no_create_with_a_newer_field_is_sent() {
         (14, with(|create| create.options.get_or_insert_default().egress_intercept = true)),
         (17, with(|create| create.options.get_or_insert_default().nesting = true)),
         (17, with(|create| create.options.get_or_insert_default().show_limits = true)),
+        (19, with(|create| create.options.get_or_insert_default().devices.push("gpu".into()))),
     ] {
         assert_needs(version, client.create(create.clone()).await);
         let creates = vec![with(|_| {}), create.clone()];
@@ -91,6 +92,27 @@ async fn no_other_request_with_a_newer_field_is_sent() {
     ] {
         assert_needs(version, client.exec(v1::SandboxRef::default(), task).await);
     }
+}
+
+#[tokio::test]
+async fn no_overcommit_ratio_and_nothing_about_devices_is_sent() {
+    let (_fake, client) = server(&[(18, 9)]).await;
+    let limits = Some(v1::QuotaLimits { devices: Some(0), ..Default::default() });
+    let with_rules = |rules| v1::SetQuotaRequest { rules: Some(rules), ..Default::default() };
+    let without = |name: &str| v1::SetQuotaRequest { unset: vec![name.into()], ..Default::default() };
+    for request in [
+        with_rules(v1::SandboxRules { cpu_overcommit_millis: Some(2_000), ..Default::default() }),
+        with_rules(v1::SandboxRules { memory_overcommit_millis: Some(2_000), ..Default::default() }),
+        v1::SetQuotaRequest { limits, ..Default::default() },
+        without("cpu_overcommit_millis"),
+        without("memory_overcommit_millis"),
+        without("devices"),
+    ] {
+        assert_needs(19, client.set_quota(request).await);
+    }
+    let token = v1::CreateTokenRequest { grants: vec![v1::Grant::Devices.into()], ..Default::default() };
+    assert_needs(19, client.create_token(token).await);
+    assert_needs(19, client.sign_up_ssh_key(v1::SignUpSshKeyRequest { limits, ..Default::default() }).await);
 }
 
 #[tokio::test]
