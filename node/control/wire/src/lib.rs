@@ -114,6 +114,7 @@ pub fn wire_options(options: &SandboxOptions) -> Option<Box<v1::SandboxOptions>>
         show_limits: options.shows_limits(),
         save_memory: options.saves_memory(),
         keep_files: options.keeps_files(),
+        devices: options.devices().iter().map(ToString::to_string).collect(),
         no_activity: !options.records_activity(),
         idle_cpu_millis: options.idle_cpu_millis.unwrap_or(0),
         mount_hosts: options.host_mounts().iter().map(ToString::to_string).collect(),

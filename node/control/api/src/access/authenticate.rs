@@ -3,7 +3,9 @@
 use std::sync::Arc;
 
 use sandkeeper_pki::{CertificateInfo, Kind};
-use sandkeeper_statemachine::{Credential, Grants, Principal, Rejection, Role, State, Timestamp, TokenState};
+use sandkeeper_statemachine::{
+    Credential, Grants, Principal, Rejection, Role, State, Timestamp, Token, TokenState,
+};
 use sandkeeper_system::unix_time;
 
 use super::caller::Caller;
@@ -23,7 +25,7 @@ pub(super) fn authenticate(
         ));
     }
     let caller = identify(presented, state, secured, wall)?;
-    // This only restricts a call, so it needs no role.
+    // This gives a call nothing that its own credentials lack, so it needs no role.
     if let Some(id) = presented.acting_token
         && state
             .token_with_id(id)
@@ -52,7 +54,7 @@ fn identify(
             // replaced.
             let is_open = presented.is_open || presented.continued_by.as_deref().is_some_and(is_gateway);
             let find = if is_open { State::reauthenticate } else { State::authenticate };
-            acting(find(state, proof, state.now(wall))?.principal(*proof), presented)
+            acting(find(state, proof, state.now(wall))?.principal(*proof), presented, state)
         }
         (None, Some(certificate)) => certified(certificate, presented, state, wall),
         (None, None) if secured => Err(unauthenticated(
@@ -102,11 +104,11 @@ fn certified(
         grants: if role == Role::Admin { Grants::ALL } else { Grants::default() },
         on_behalf_of: None,
     };
-    acting(principal, presented)
+    acting(principal, presented, state)
 }
 
 /// Adds whom a principal acts for. A gateway that names a namespace becomes a user of it, and may give up grants.
-fn acting(mut principal: Principal, presented: &Presented) -> Result<Caller, Rejection> {
+fn acting(mut principal: Principal, presented: &Presented, state: &State) -> Result<Caller, Rejection> {
     principal.on_behalf_of = presented.actor.as_deref().map(Into::into);
     if let Some(namespace) = &presented.acting_namespace {
         if principal.role != Role::Gateway {
@@ -114,8 +116,16 @@ fn acting(mut principal: Principal, presented: &Presented) -> Result<Caller, Rej
         }
         principal.role = Role::User;
         principal.namespace = Some(namespace.clone());
+        let own = principal.grants;
         if let Some(limit) = presented.acting_grants {
-            principal.grants = principal.grants.limited_to(limit);
+            principal.grants = own.limited_to(limit);
+        }
+        // The tokens that gateways issue cannot record this grant, so the token that one was obtained with decides.
+        if let Some(id) = presented.acting_token {
+            let has_grant =
+                |token: &Token| token.spec.role == Role::Admin || token.spec.grants.devices.is_some();
+            principal.grants.devices =
+                own.devices.filter(|()| state.token_with_id(id).is_some_and(has_grant));
         }
     }
     Ok(Caller::Client(Arc::new(principal)))
@@ -127,4 +137,63 @@ fn unauthenticated(why: &str) -> Rejection {
 
 fn not_a_gateway() -> Rejection {
     Rejection::PermissionDenied(format!("only the role gateway may send {ACTING_NAMESPACE_KEY}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use sandkeeper_statemachine::{AccessCommand, Actor, CLUSTER_VERSION, Command, TokenProof, TokenSpec};
+    use test_lives::world::World;
+
+    use super::*;
+
+    const DEVICES: Grants =
+        Grants { host_network: false, host_ports: false, nesting: None, devices: Some(()), process: false };
+
+    /// The secret of each token is its name.
+    fn world_with_tokens() -> World {
+        let mut world = World::with_agent();
+        world.run(Command::UpgradeCluster { version: CLUSTER_VERSION }, Actor::Leader);
+        for (name, role, grants) in [
+            ("gateway", Role::Gateway, DEVICES),
+            ("plain-gateway", Role::Gateway, Grants::default()),
+            ("admin", Role::Admin, Grants::default()),
+            ("user", Role::User, DEVICES),
+            ("other-user", Role::User, Grants::ALL),
+        ] {
+            let namespace = (role == Role::User).then(|| "team".parse().unwrap());
+            let hash = TokenProof::of(name).hash();
+            let spec = TokenSpec { name: name.parse().unwrap(), hash, role, namespace, grants, join: None };
+            let command = Command::Access(Box::new(AccessCommand::CreateToken { spec, ttl: None }));
+            world.run(command, Actor::Client("test".into()));
+        }
+        world
+    }
+
+    #[test]
+    fn a_gateway_may_use_devices_only_if_it_and_its_caller_may() {
+        let state = world_with_tokens().state;
+        let may_use_devices = |gateway: &str, caller: Option<&str>, acting_grants| {
+            let id_of =
+                |name: &str| state.tokens().find(|token| token.spec.name.as_str() == name).unwrap().id();
+            let presented = Presented {
+                token: Some(TokenProof::of(gateway)),
+                acting_namespace: Some("team".parse().unwrap()),
+                acting_token: caller.map(id_of),
+                acting_grants,
+                ..Presented::default()
+            };
+            let Ok(Caller::Client(principal)) = authenticate(&presented, &state, false, Timestamp(0)) else {
+                panic!("the gateway is rejected")
+            };
+            principal.may_use_devices()
+        };
+        let none = Some(Grants::default());
+        assert!(may_use_devices("gateway", Some("user"), none));
+        assert!(may_use_devices("gateway", Some("admin"), none));
+        assert!(!may_use_devices("gateway", Some("other-user"), Some(DEVICES)));
+        assert!(!may_use_devices("gateway", Some("other-user"), None));
+        assert!(!may_use_devices("plain-gateway", Some("admin"), Some(DEVICES)));
+        assert!(may_use_devices("gateway", None, Some(DEVICES)));
+        assert!(!may_use_devices("gateway", None, none));
+    }
 }

@@ -112,8 +112,9 @@ fn grants(value: &[u8]) -> Result<Grants, Rejection> {
             b"host-ports" => grants.host_ports = true,
             b"process" => grants.process = true,
             b"nesting" => grants.nesting = Some(()),
+            b"devices" => grants.devices = Some(()),
             _ => {
-                let rule = "must be `none`, or any of `host-network`, `host-ports`, `nesting` and `process`, separated by commas";
+                let rule = "must be `none`, or any of `devices`, `host-network`, `host-ports`, `nesting` and `process`, separated by commas";
                 return Err(Rejection::invalid(ACTING_GRANTS_KEY, rule));
             }
         }

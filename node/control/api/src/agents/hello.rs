@@ -26,7 +26,7 @@ impl From<HelloError> for Status {
     }
 }
 
-/// The spec of the agent that sent `hello`.
+/// The spec of the agent that sent `hello`. Its devices can change, so the session keeps them apart.
 pub(super) fn agent_spec(hello: &v1::Hello) -> Result<AgentSpec, HelloError> {
     let incarnation =
         hello.incarnation.as_ref().ok_or_else(|| HelloError("hello.incarnation is missing".to_owned()))?;
@@ -57,6 +57,7 @@ pub(super) fn agent_spec(hello: &v1::Hello) -> Result<AgentSpec, HelloError> {
         host: hello.host.clone(),
         networks: networks(hello)?,
         port_range: port_range(hello.port_range)?,
+        devices: None,
     })
 }
 

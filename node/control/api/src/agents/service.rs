@@ -1,11 +1,12 @@
 //! `AgentService`, which agents connect to.
 
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use futures::stream::{BoxStream, StreamExt};
 use parking_lot::Mutex;
-use sandkeeper_control_leader::sessions::{OUTBOX, Pings, Session, VolumeActivities};
+use sandkeeper_control_leader::sessions::{OUTBOX, OfferedDevices, Pings, Session, VolumeActivities};
 use sandkeeper_proto::NODE_NAME_KEY;
 use sandkeeper_proto::v1::agent_service_server::AgentService;
 use sandkeeper_proto::v1::{self};
@@ -162,6 +163,8 @@ impl AgentService for AgentGate {
             volumes: VolumeActivities::default(),
             tls_roots: Mutex::default(),
             tunnel_error: Mutex::default(),
+            devices: OfferedDevices::new(hello.devices.unwrap_or_default()),
+            busy: AtomicBool::new(false),
             remote,
         });
         if let Err(goodbye) = self.admit(&session).await {

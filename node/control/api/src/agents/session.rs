@@ -2,6 +2,7 @@
 
 use std::pin::pin;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use sandkeeper_control_consensus::raft::LeaderTerm;
@@ -225,7 +226,7 @@ fn reporter(session: &Session) -> ReporterId {
 fn handle_message(
     message: v1::AgentMessage,
     session: &Session,
-    worker: Option<&mut Worker>,
+    mut worker: Option<&mut Worker>,
     gate: &AgentGate,
     reported_images: &mut String,
 ) {
@@ -255,6 +256,17 @@ fn handle_message(
                     prepared: session.volumes.prepared(),
                 };
                 gate.knowledge.set_store_report(&session.spec.agent_id, reporter(session), report);
+            }
+            let was_busy = session.busy.swap(heartbeat.busy, Ordering::Relaxed);
+            if was_busy != heartbeat.busy {
+                gate.knowledge.set_busy(&session.spec.agent_id, reporter(session), heartbeat.busy);
+            }
+            // Every node keeps them, because the agent does not repeat them for a new leader.
+            if let Some(devices) = heartbeat.devices {
+                session.devices.replace(devices);
+                if let Some(worker) = &mut worker {
+                    worker.note_new_devices();
+                }
             }
             if let Some(worker) = worker {
                 worker.beat(heartbeat.number, &heartbeat.pressure);

@@ -148,6 +148,7 @@ fn describe(mut problem: Problem, rejection: &Rejection) -> Problem {
             .with("without_memory", &shortage.memory)
             .with("without_network", &shortage.network)
             .with("without_ports", &shortage.ports)
+            .with("without_devices", &shortage.devices.unwrap_or(0))
             .with("without_volumes", &shortage.volumes.unwrap_or_default().unsupported)
             .with("without_disk", &shortage.volumes.unwrap_or_default().disk)
             .with("pinned_elsewhere", &shortage.volumes.unwrap_or_default().pinned)

@@ -3,15 +3,15 @@
 use std::collections::BTreeMap;
 
 use sandkeeper_control_wire::{
-    FieldError, allow_list, cluster_image, duration, host_ports, in_field, mode, mode_of, resources,
+    FieldError, allow_list, cluster_image, duration, host_ports, in_field, mode, mode_of, resources, texts,
     wire_options, wire_probe,
 };
 use sandkeeper_proto::legacy_reasons::report_cause;
 use sandkeeper_proto::v1;
 use sandkeeper_statemachine::limits::{MAX_ENDPOINT_BYTES, MAX_PORTS};
 use sandkeeper_statemachine::{
-    Adoptable, Generation, Label, Lifecycle, Mode, Network, Origin, Phase, ReportedState, RequestId,
-    Resources, Sandbox, SandboxId, SandboxName, SandboxSpec, SharedSpec, State,
+    Adoptable, AgentSpec, Capabilities, Generation, Label, Lifecycle, Mode, Network, Origin, Phase,
+    ReportedState, RequestId, Resources, Sandbox, SandboxId, SandboxName, SandboxSpec, SharedSpec, State,
 };
 use sandkeeper_vocabulary::nanos::MILLISECOND;
 use uuid::Uuid;
@@ -31,10 +31,11 @@ pub(super) fn create_command(
 ) -> v1::CreateCommand {
     let spec = &sandbox.spec;
     let lifecycle = &sandbox.spec.lifecycle;
-    let connection = sandbox.allocation(generation).map(|held| &held.connection);
+    let allocation = sandbox.allocation(generation);
+    let connection = allocation.map(|held| &held.connection);
     let network = connection.map_or(0, |connection| mode(connection.mode).into());
     let host_ports = connection.map(host_ports).unwrap_or_default();
-    // The worker adds the trace context and the egress plan.
+    // The worker adds the trace context, the reservation and the egress plan.
     v1::CreateCommand {
         traceparent: String::new(),
         sandbox_id: sandbox.id.to_string(),
@@ -50,6 +51,8 @@ pub(super) fn create_command(
         working_dir: spec.template.working_dir.clone(),
         exposed_ports: spec.template.ports.iter().map(|port| i32::from(*port)).collect(),
         resources: Some(resources(spec.template.resources)),
+        reservation: None,
+        devices: allocation.map(|held| texts(held.devices())).unwrap_or_default(),
         labels: (&state.labels_for_agent(sandbox)).into(),
         expires_in_nanos: remaining,
         expire_time: sandbox.end_time().map(|time| time.0),
@@ -108,6 +111,22 @@ pub(super) fn lease(sandbox: &Sandbox) -> Option<v1::Lease> {
     sandbox.status.wanted_lease().map(|seconds| v1::Lease {
         length_millis: u64::from(seconds) * 1_000,
         revision: sandbox.status.lease_revision,
+    })
+}
+
+/// What a generation reserves, with both amounts set, as agents report it. `None` if it reserves its limits in full.
+///
+/// An agent that was restarted without the feature reports none, so it is expected to have none.
+pub(super) fn reservation(
+    agent: &AgentSpec,
+    sandbox: &Sandbox,
+    generation: Generation,
+) -> Option<v1::Resources> {
+    let reserved = resources(sandbox.allocation(generation)?.reservation()?);
+    let is_supported = agent.effective_capabilities().features.contains(Capabilities::RESERVATIONS);
+    is_supported.then(|| v1::Resources {
+        cpu_millis: Some(reserved.cpu_millis()),
+        memory_bytes: Some(reserved.memory_bytes()),
     })
 }
 

@@ -344,14 +344,15 @@ impl Worker {
         self.session.last_heard().elapsed() < self.alive
     }
 
-    /// Whether the state has the agent as it is now. After a cluster upgrade it may lack fields, and is registered again.
+    /// Whether the state has the agent as it is now. It is registered again if its devices have changed, or if it lacks fields
+    /// after a cluster upgrade.
     fn is_registered(&self, state: &State) -> bool {
         let Some(record) = state.agent(&self.session.spec.agent_id) else { return false };
         let version = state.cluster_version();
         let is_known =
             matches!(&self.registered, Some((at, spec)) if *at == version && Arc::ptr_eq(spec, &record.spec));
         record.status == AgentStatus::Ready
-            && (is_known || *record.spec == *self.session.spec.as_recorded(version))
+            && (is_known || *record.spec == *self.session.current_spec().as_recorded(version))
     }
 
     /// Reconciles the marked items.

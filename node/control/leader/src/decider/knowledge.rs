@@ -1,4 +1,4 @@
-//! What only the leader knows: which agents are connected and have which images, which unknown sandboxes they run, what starting sandboxes
+//! What only the leader knows: which agents are connected or busy and have which images, which unknown sandboxes they run, what starting sandboxes
 //! wait for, whether the volume store is available, and which capacity drains have reserved.
 
 use std::collections::BTreeMap;
@@ -25,6 +25,8 @@ pub struct LeaderKnowledge {
     connected: Arc<RwLock<OrdMap<AgentId, ReporterId>>>,
     /// The connected agents whose heartbeats are overdue.
     late: Arc<RwLock<OrdSet<AgentId>>>,
+    /// The connected agents that report a high use of CPU or memory.
+    busy: Arc<RwLock<OrdSet<AgentId>>>,
     store: Arc<RwLock<StoreHealth>>,
     reservations: Arc<RwLock<Reservations>>,
     strategy: Placement,
@@ -64,18 +66,34 @@ impl LeaderKnowledge {
         let mut connected = self.connected.write();
         connected.insert(agent.clone(), reporter);
         self.late.write().remove(agent);
+        self.busy.write().remove(agent);
     }
 
     /// Records whether an agent's heartbeats are overdue, unless it has a newer session.
     pub fn set_late(&self, agent: &AgentId, reporter: ReporterId, is_late: bool) {
+        self.set_member(&self.late, agent, reporter, is_late);
+    }
+
+    /// Records whether an agent is busy, unless it has a newer session.
+    pub fn set_busy(&self, agent: &AgentId, reporter: ReporterId, is_busy: bool) {
+        self.set_member(&self.busy, agent, reporter, is_busy);
+    }
+
+    fn set_member(
+        &self,
+        set: &RwLock<OrdSet<AgentId>>,
+        agent: &AgentId,
+        reporter: ReporterId,
+        is_member: bool,
+    ) {
         let connected = self.connected.read();
         if connected.get(agent) != Some(&reporter) {
             return;
         }
-        if is_late {
-            self.late.write().insert(agent.clone());
+        if is_member {
+            set.write().insert(agent.clone());
         } else {
-            self.late.write().remove(agent);
+            set.write().remove(agent);
         }
     }
 
@@ -85,6 +103,7 @@ impl LeaderKnowledge {
         if connected.get(agent) == Some(&reporter) {
             connected.remove(agent);
             self.late.write().remove(agent);
+            self.busy.write().remove(agent);
             self.store.write().set_report(agent, None);
         }
     }
@@ -133,6 +152,7 @@ impl LeaderKnowledge {
             progress: progress.clone(),
             connected,
             late: self.late.read().clone(),
+            busy: self.busy.read().clone(),
             store: self.store.read().clone(),
             reservations: self.reservations.read().clone(),
             kept_reservations: Arc::clone(&self.reservations),
@@ -148,6 +168,7 @@ pub(crate) struct LeaderContext {
     progress: OrdMap<SandboxId, String>,
     connected: OrdMap<AgentId, ReporterId>,
     late: OrdSet<AgentId>,
+    busy: OrdSet<AgentId>,
     store: StoreHealth,
     reservations: Reservations,
     /// Where the next batch finds them.
@@ -180,6 +201,10 @@ impl DecisionContext for LeaderContext {
         planted(Bug::PlacedOnDeadAgent) || (self.is_connected(agent) && !self.late.contains(agent))
     }
 
+    fn is_busy(&self, agent: &AgentId) -> bool {
+        self.busy.contains(agent)
+    }
+
     fn progress_of(&self, sandbox: &SandboxId) -> Option<String> {
         self.progress.get(sandbox).cloned()
     }
@@ -203,5 +228,32 @@ impl DecisionContext for LeaderContext {
     fn keep_reservations(&mut self, reservations: Reservations) {
         self.kept_reservations.write().clone_from(&reservations);
         self.reservations = reservations;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use test_lives::world::agent;
+
+    use super::*;
+
+    #[test]
+    fn an_agent_is_busy_only_as_its_current_session_reports() {
+        let knowledge = LeaderKnowledge::default();
+        let is_busy = || knowledge.decision_context().is_busy(&agent());
+        let [older, newer] = [(1, 1), (1, 2)];
+        knowledge.connect(&agent(), older);
+        knowledge.set_busy(&agent(), older, true);
+        assert!(is_busy());
+
+        knowledge.connect(&agent(), newer);
+        knowledge.set_busy(&agent(), older, true);
+        assert!(!is_busy());
+
+        knowledge.set_busy(&agent(), newer, true);
+        knowledge.disconnect(&agent(), older);
+        assert!(is_busy());
+        knowledge.disconnect(&agent(), newer);
+        assert!(!is_busy());
     }
 }

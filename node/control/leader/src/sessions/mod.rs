@@ -3,6 +3,7 @@
 mod backlog;
 mod copies;
 mod departed;
+mod devices;
 mod dirty;
 mod listening;
 mod pings;
@@ -14,11 +15,13 @@ mod volumes;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 pub(crate) use copies::{CopyIndex, CopySubscription};
 use departed::Departed;
 pub(crate) use departed::LastMessage;
+pub use devices::OfferedDevices;
 pub use dirty::Dirty;
 pub(crate) use dirty::{DirtyVolumes, Marked};
 use listening::Listening;
@@ -45,7 +48,7 @@ pub const OUTBOX: usize = 1_024;
 /// The part of a session that is shared with other tasks.
 #[derive(Debug)]
 pub struct Session {
-    /// The spec from the agent's hello.
+    /// The spec from the agent's hello, without its devices. See [`Self::current_spec`].
     pub spec: AgentSpec,
     /// The sequence number among the agent's sessions with this node.
     pub number: u64,
@@ -67,6 +70,9 @@ pub struct Session {
     pub tls_roots: Mutex<Option<v1::TlsRoots>>,
     /// Why the agent cannot open tunnels to this node, as it has last reported. Empty if it can.
     pub tunnel_error: Mutex<String>,
+    pub devices: OfferedDevices,
+    /// Whether the agent's newest heartbeat reports a high use of CPU or memory.
+    pub busy: AtomicBool,
     /// Where the session comes from.
     pub remote: Option<SocketAddr>,
 }
@@ -75,6 +81,18 @@ impl Session {
     /// When the agent last sent a message.
     pub fn last_heard(&self) -> Instant {
         *self.heard.lock()
+    }
+
+    /// The spec to register: that of the hello, with the devices that the agent offers now.
+    pub(crate) fn current_spec(&self) -> AgentSpec {
+        let names = self.devices.names();
+        let devices = (!names.is_empty()).then(|| names.into_iter().map(Into::into).collect());
+        AgentSpec { devices, ..self.spec.clone() }
+    }
+
+    /// See [`Self::busy`].
+    pub fn is_busy(&self) -> bool {
+        self.busy.load(Ordering::Relaxed)
     }
 
     /// Whether the agent has declared the capability.
@@ -161,6 +179,11 @@ impl Sessions {
     /// How many volume transfers of the connected agents have failed in their last attempt.
     pub fn failing_transfers(&self) -> usize {
         self.all().iter().map(|session| session.volumes.failing()).sum()
+    }
+
+    /// How many of the connected agents are busy.
+    pub fn busy_count(&self) -> usize {
+        self.by_agent.lock().values().filter(|session| session.is_busy()).count()
     }
 
     /// How many agents have a session with this node.

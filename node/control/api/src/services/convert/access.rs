@@ -37,6 +37,7 @@ pub(crate) fn grants(grants: Grants) -> Vec<i32> {
         (grants.host_ports, v1::Grant::HostPorts),
         (grants.process, v1::Grant::Process),
         (grants.nesting.is_some(), v1::Grant::Nesting),
+        (grants.devices.is_some(), v1::Grant::Devices),
     ];
     all.into_iter().filter_map(|(has, grant)| has.then_some(grant.into())).collect()
 }
@@ -85,6 +86,7 @@ pub(crate) fn new_token(wire: &v1::CreateTokenRequest) -> Result<NewToken, Rejec
             Ok(v1::Grant::HostPorts) => grants.host_ports = true,
             Ok(v1::Grant::Process) => grants.process = true,
             Ok(v1::Grant::Nesting) => grants.nesting = Some(()),
+            Ok(v1::Grant::Devices) => grants.devices = Some(()),
             Ok(v1::Grant::Unspecified) | Err(_) => fields.refuse("grants", "must contain only valid grants"),
         }
     }

@@ -2,7 +2,7 @@
 
 use sandkeeper_control_consensus::history::index::{namespace_of_kind, volume_of};
 use sandkeeper_control_consensus::history::topics::{Topic, namespace_of};
-use sandkeeper_control_wire::{host_ports, mode};
+use sandkeeper_control_wire::{host_ports, mode, resources, texts};
 use sandkeeper_proto::v1;
 use sandkeeper_statemachine::{
     AccessEvent, AgentId, BackupChange, CatalogChange, EgressEvent, Event, EventKind, Item, ItemKey,
@@ -261,6 +261,8 @@ pub(crate) fn event(revision: Revision, time: Timestamp, event: &Event) -> v1::E
         agent_id: subject.agent.as_ref().map(ToString::to_string).unwrap_or_default(),
         generation: generation(&event.kind),
         previous_revision: header.previous,
+        reservation: event.kind.reservation().map(resources),
+        assigned_devices: texts(event.kind.assigned_devices()),
         namespace: namespace_of_kind(event).map(ToString::to_string).unwrap_or_default(),
         ..v1::Event::default()
     };

@@ -10,8 +10,8 @@ use sandkeeper_proto::v1;
 use sandkeeper_proto::v1::depart_agent_request::Step;
 use sandkeeper_statemachine::limits::MAX_TEXT_BYTES;
 use sandkeeper_statemachine::{
-    Actor, Agent, AgentId, AgentStatus, CallerId, Capacity, Command, Departure, DiskCapacity, Drain,
-    Incarnation, Phase, Rejection, Request, State,
+    Actor, Agent, AgentDevice, AgentId, AgentStatus, CallerId, Capacity, Command, Departure, DiskCapacity,
+    Drain, Incarnation, Phase, Rejection, Request, State,
 };
 use sandkeeper_vocabulary::capabilities;
 
@@ -156,6 +156,7 @@ pub fn agents<'a>(
         v1::Agent {
             drain,
             pinned_layers,
+            devices: state.devices_of(record).iter().map(device).collect(),
             lacks_hardening: state.is_hardened() && !features.contains(capabilities::UNPRIVILEGED_ROOT),
             ..agent(record, state.disk_of(record), session(id).as_deref(), is_paused)
         }
@@ -181,6 +182,15 @@ pub(crate) fn departure(wire: Option<Step>) -> Result<Departure, Rejection> {
             })
         }
         Step::Leave(_) => Ok(Departure::Leave),
+    }
+}
+
+fn device(device: &AgentDevice<'_>) -> v1::Device {
+    v1::Device {
+        name: device.name.to_string(),
+        sandbox_id: device.holder.map(|holder| holder.id.to_string()).unwrap_or_default(),
+        sandbox: device.holder.map(|holder| holder.spec.name.to_string()).unwrap_or_default(),
+        missing: device.is_missing,
     }
 }
 
@@ -216,12 +226,15 @@ fn agent(agent: &Agent, disk: DiskCapacity, session: Option<&Session>, recovery_
         connection_id: session.map(|session| session.connection_id.clone()).unwrap_or_default(),
         store_error: session.and_then(|session| session.volumes.store_error()).unwrap_or_default(),
         tunnel_error: session.map(|session| session.tunnel_error.lock().clone()).unwrap_or_default(),
+        device_errors: session.map(|session| session.devices.errors()).unwrap_or_default(),
+        busy: session.is_some_and(Session::is_busy),
         tls_roots: session.and_then(|session| session.tls_roots.lock().clone()),
         reason: agent.reason.clone(),
         lost_since: agent.lost_since.map_or(0, |time| time.0),
         recovery_paused,
         drain: None,
         pinned_layers: 0,
+        devices: Vec::new(),
         lacks_hardening: false,
         networks: spec.networks.iter().map(|mode| sandkeeper_control_wire::mode(*mode).into()).collect(),
         port_range: Some(network::port_range(spec.port_range)),

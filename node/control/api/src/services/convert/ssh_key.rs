@@ -16,8 +16,9 @@ pub(crate) fn public_key(text: &str) -> Result<SshPublicKey, Rejection> {
 }
 
 pub(crate) fn quota(limits: Option<v1::QuotaLimits>) -> Quota {
-    let v1::QuotaLimits { sandboxes, cpu_millis, memory_bytes, storage_bytes } = limits.unwrap_or_default();
-    Quota { sandboxes, cpu_millis, memory_bytes, storage_bytes }
+    let v1::QuotaLimits { sandboxes, cpu_millis, memory_bytes, storage_bytes, devices } =
+        limits.unwrap_or_default();
+    Quota { sandboxes, cpu_millis, memory_bytes, storage_bytes, devices }
 }
 
 pub(crate) fn key(key: &SshKey) -> v1::SshKey {

@@ -2,6 +2,7 @@
 
 use sandkeeper_proto::v1::{self, EventType};
 use sandkeeper_statemachine::{AgentId, HostAccess, Label, SandboxId, SandboxRef, State};
+use sandkeeper_vocabulary::capabilities;
 use tokio::time::timeout_at;
 use tonic::Status;
 
@@ -35,10 +36,10 @@ impl Trail {
 impl Api {
     /// Checks that the caller has the grants with which it could have entered the sandbox.
     pub(super) async fn check_grants(&self, trail: &Trail, call: &Call) -> Result<(), Status> {
-        let Some(principal) = call.actor.principal().filter(|caller| caller.grants.isolation().is_some())
-        else {
+        let Some(principal) = call.actor.principal() else { return Ok(()) };
+        if principal.grants.isolation().is_none() && principal.may_use_devices() {
             return Ok(());
-        };
+        }
         let mut access = match trail.state.sandbox(&trail.id) {
             Some(sandbox) => trail.state.host_access(sandbox),
             None => self.past_access(trail, call).await?,
@@ -47,16 +48,25 @@ impl Api {
         access.check(principal, &format!("sandbox {}", trail.id)).map_err(rejected)
     }
 
-    /// The host access that a removed sandbox had. Assumes full access if its create is no longer in the history.
+    /// The host access that a removed sandbox had. If its create is no longer in the history, assumes all that its agents
+    /// could have given it.
     async fn past_access(&self, trail: &Trail, call: &Call) -> Result<HostAccess, Status> {
         let types = vec![EventType::SandboxCreated, EventType::SandboxClaimed];
         let filter = Filter { sandbox: Some(trail.id.clone()), types, ..Filter::default() };
         let created = self.last_events(&trail.state, filter, 1, call).await?.pop();
-        let Some(sandbox) = created.and_then(|event| event.sandbox) else { return Ok(HostAccess::ALL) };
+        let Some(sandbox) = created.and_then(|event| event.sandbox) else {
+            let mut agents = trail.agents.iter().filter_map(|id| trail.state.agent(id));
+            let mut access = HostAccess::ALL;
+            access.devices = agents
+                .any(|agent| agent.spec.effective_capabilities().features.contains(capabilities::DEVICES));
+            return Ok(access);
+        };
         let mut access = HostAccess::default();
         access.process =
             sandbox.image.is_empty() && !trail.agents.iter().all(|agent| trail.state.isolates(agent));
-        access.nesting = sandbox.options.is_some_and(|options| options.nesting);
+        let options = sandbox.options.unwrap_or_default();
+        access.nesting = options.nesting;
+        access.devices = !options.devices.is_empty();
         Ok(access)
     }
 

@@ -58,6 +58,7 @@ impl Worker {
         let mut create = wire::create_command(state, sandbox, generation, remaining, secret_envs, restore);
         // The agent then counts the default memory of a virtual machine too.
         create.resources = Some(resources(self.session.spec.taken_by(sandbox.spec.template.resources)));
+        create.reservation = wire::reservation(&self.session.spec, sandbox, generation);
         create.egress_plan = self.first_plan(state, sandbox);
         create.traceparent = span.traceparent();
         if self.session.spec.capabilities.is_none() && create.command == [PAUSE] && create.args.is_empty() {
@@ -84,7 +85,8 @@ impl Worker {
         let vms = template.has_vm_volumes().then_some(Capabilities::VIRTUAL_MACHINES);
         let machine = state.saved_memory(sandbox).map(|memory| memory.machine.as_str());
         let layer = template.layer.as_ref().map(|_| Capabilities::KEEP_LAYERS);
-        let mut needed = [secrets, vms, machine, layer].into_iter().flatten();
+        let reservations = sandbox.reservation().map(|_| Capabilities::RESERVATIONS);
+        let mut needed = [secrets, vms, machine, layer, reservations].into_iter().flatten();
         needed
             .find(|feature| !capabilities.features.contains(*feature))
             .or_else(of_options)

@@ -14,6 +14,11 @@ impl Worker {
         self.heartbeat = self.heartbeat.max(number);
     }
 
+    /// Makes [`Self::maintain`] compare the session's devices with the state again.
+    pub fn note_new_devices(&mut self) {
+        self.registered = None;
+    }
+
     /// Acknowledges the newest heartbeat once a quorum confirms this leader, in a round that starts after the heartbeat
     /// arrived. The lease depends on this, so the leader must consider this incarnation alive.
     pub(super) fn acknowledge(&mut self, state: &State) {

@@ -97,6 +97,7 @@ impl Worker {
                     keep_probing: report.keeps_probing,
                     egress_digest: report.egress_digest,
                     resources: report.resources.filter(|_| self.can_resize()),
+                    reservation: report.reservation,
                 };
                 self.settings.entry(id).or_insert(settings);
             }

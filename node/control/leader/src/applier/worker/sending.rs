@@ -40,6 +40,8 @@ pub(super) struct SentSettings {
     pub(super) egress_digest: u64,
     /// Unset if the agent cannot resize, or the sandbox has no limits.
     pub(super) resources: Option<v1::Resources>,
+    /// See [`wire::reservation`].
+    pub(super) reservation: Option<v1::Resources>,
 }
 
 impl Worker {
@@ -54,6 +56,7 @@ impl Worker {
         SentSettings {
             resources: (limits != Resources::default() && self.can_resize())
                 .then(|| sandkeeper_control_wire::resources(limits)),
+            reservation: wire::reservation(&self.session.spec, sandbox, generation),
             generation,
             expire_time: sandbox.end_time(),
             lease: wire::lease(sandbox),
@@ -95,6 +98,7 @@ impl Worker {
             idle_timeout_millis,
             keep_probing: settings.keep_probing,
             resources: settings.resources,
+            reservation: settings.reservation,
             egress_plan: self.changed_plan(state, sandbox, settings.egress_digest),
         };
         if self.send(Body::Update(update)).is_some() {

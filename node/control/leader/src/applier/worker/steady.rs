@@ -45,6 +45,7 @@ impl Steady {
             egress_digest: self.egress_digest,
             cpu_millis: limits.cpu_millis,
             memory_bytes: limits.memory_bytes,
+            reservation: wire::reservation(agent, sandbox, sandbox.status.generation),
         }
     }
 }

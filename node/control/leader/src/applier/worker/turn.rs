@@ -38,7 +38,7 @@ impl Worker {
                 return Finished::Registered(Err(SubmitError::Unavailable(why.into())));
             }
             let actor = Actor::Agent(session.spec.agent_id.clone());
-            let command = Command::RegisterAgent(Box::new(session.spec.clone()));
+            let command = Command::RegisterAgent(Box::new(session.current_spec()));
             let request = Request { actor, id: None, command };
             let decided = commands.submit_in_term(term, request, Instant::now() + REPORT_DEADLINE).await;
             Finished::Registered(decided.map(drop))

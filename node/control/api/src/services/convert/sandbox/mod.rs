@@ -11,7 +11,9 @@ pub(crate) mod target;
 
 use std::collections::BTreeMap;
 
-use sandkeeper_control_wire::{duration, egress, host_ports, mode, resources, wire_options, wire_probe};
+use sandkeeper_control_wire::{
+    duration, egress, host_ports, mode, resources, texts, wire_options, wire_probe,
+};
 use sandkeeper_proto::v1;
 use sandkeeper_statemachine::{
     CauseKind, FailurePolicy, Mode, Phase, Sandbox, SandboxCreated, SandboxId, SandboxName, SandboxOptions,
@@ -128,6 +130,8 @@ pub fn sandbox(sandbox: &Sandbox, agents: &State) -> v1::Sandbox {
         idle_timed_out: status.idle_timed_out(),
         cause: cause(sandbox).into(),
         has_kept_files: agents.has_kept_files(sandbox),
+        reservation: sandbox.reservation().map(resources),
+        assigned_devices: texts(sandbox.assigned_devices()),
         ..requested
     }
 }
@@ -193,6 +197,7 @@ pub(super) fn created(id: &SandboxId, created: &SandboxCreated, time: Timestamp)
         expire_time: created.expire_time.map_or(0, |time| time.0),
         failure_policy: wire_failure_policy(created.failure_policy).into(),
         recovery_timeout_seconds: created.recovery_timeout_seconds,
+        reservation: created.reservation.map(resources),
         ..from_spec(id, &created.spec, time)
     }
 }
@@ -214,6 +219,7 @@ pub(super) fn updated(update: &SandboxUpdate) -> Updated {
         on_expiry,
         egress: rules,
         resources: size,
+        reservation: _,
         image,
         keep_files,
         labels,
@@ -339,6 +345,8 @@ fn from_spec(id: &SandboxId, spec: &SandboxSpec, created: Timestamp) -> v1::Sand
         idle_timed_out: false,
         cause: 0,
         has_kept_files: false,
+        reservation: None,
+        assigned_devices: Vec::new(),
         saved_on_machine: String::new(),
         provisional: false,
     }

@@ -3,7 +3,7 @@
 use sandkeeper_control_wire::duration;
 use sandkeeper_proto::v1;
 use sandkeeper_statemachine::{
-    EgressChange, ExpiryPolicy, HostMount, IdleAction, IdlePolicy, ImageMount, SandboxOptions,
+    DeviceRequest, EgressChange, ExpiryPolicy, HostMount, IdleAction, IdlePolicy, ImageMount, SandboxOptions,
 };
 use sandkeeper_vocabulary::nanos::SECOND;
 
@@ -37,8 +37,9 @@ pub(in crate::services::convert) fn from_create(
     options.keep_files = newer.filter(|wire| wire.keep_files).map(drop);
     options.idle_cpu_millis = newer.map(|wire| wire.idle_cpu_millis).filter(|millis| *millis > 0);
     if let Some(wire) = newer {
-        options.image_mounts = mounts(fields, "options.mount_images", &wire.mount_images, ImageMount::parse);
-        options.host_mounts = mounts(fields, "options.mount_hosts", &wire.mount_hosts, HostMount::parse);
+        options.image_mounts = list(fields, "options.mount_images", &wire.mount_images, ImageMount::parse);
+        options.host_mounts = list(fields, "options.mount_hosts", &wire.mount_hosts, HostMount::parse);
+        options.devices = list(fields, "options.devices", &wire.devices, str::parse::<DeviceRequest>);
     }
     options.idle = wire.idle.and_then(|idle| idle_policy(fields, idle));
     let ttl = match &wire.expiry {
@@ -73,6 +74,7 @@ pub(in crate::services::convert) fn expiry_policy(
         no_activity: _,
         mount_hosts: _,
         keep_files: _,
+        devices: _,
     } = *wire;
     let action = match fields.enum_value("options.on_expiry", on_expiry)? {
         v1::ExpiryAction::Suspend => IdleAction::Suspend,
@@ -95,14 +97,14 @@ pub(in crate::services::convert) fn expiry_policy(
     Some(policy)
 }
 
-/// Decodes a list of mounts. None: it is empty.
-fn mounts<M, E: Into<String>>(
+/// Decodes a list of mounts or devices. None: it is empty.
+fn list<M, E: ToString>(
     fields: &mut Fields,
     field: &str,
     wire: &[String],
     parse: fn(&str) -> Result<M, E>,
 ) -> Option<Vec<M>> {
-    let parse = |text: &String| parse(text).map_err(|why| fields.refuse(field, why)).ok();
+    let parse = |text: &String| parse(text).map_err(|why| fields.refuse(field, why.to_string())).ok();
     Some(wire.iter().filter_map(parse).collect::<Vec<_>>()).filter(|all| !all.is_empty())
 }
 

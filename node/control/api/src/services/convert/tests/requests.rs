@@ -119,7 +119,7 @@ fn create_fields_are_decoded() {
 #[test]
 fn every_bad_field_of_a_create_is_named() {
     type Change = fn(&mut v1::CreateSandboxRequest);
-    let cases: [(&str, Change); 48] = [
+    let cases: [(&str, Change); 50] = [
         ("request_id", |r| r.request_id = "a b".into()),
         ("request_id", |r| r.request_id = "x".repeat(129)),
         ("namespace", |r| r.namespace = "No".into()),
@@ -150,6 +150,8 @@ fn every_bad_field_of_a_create_is_named() {
         ("resources.memory_bytes", |r| r.resources = Some(memory(0))),
         ("resources.memory_bytes", |r| r.resources = Some(memory(i64::MIN))),
         ("resources.memory_bytes", |r| r.resources = Some(memory((1 << 46) + 1))),
+        ("options.devices", |r| r.options.get_or_insert_default().devices.push("/dev/kvm".into())),
+        ("options.devices", |r| r.options.get_or_insert_default().devices.push("gpu=0".into())),
         ("pool_ref", |r| r.pool_ref = "-".into()),
         ("labels", |r| r.labels = many(65)),
         ("labels", |r| r.labels = one("", "v")),
