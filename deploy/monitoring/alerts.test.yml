@@ -431,6 +431,25 @@ tests:
               summary: Agents are short of disk, and get no new sandboxes.
               runbook: docs/operate/runbooks.md#sandkeeperagentunderpressure
 
+  - name: SandkeeperAgentsBusy
+    interval: 1m
+    input_series:
+      - series: sandkeeper_raft_has_leader{instance="node-1"}
+        values: 1x36
+      - series: sandkeeper_agent_sessions{instance="node-1"}
+        values: 4x36
+      - series: sandkeeper_agents_busy{instance="node-1"}
+        values: 2x10 3x25
+    alert_rule_test:
+      - {alertname: SandkeeperAgentsBusy, eval_time: 25m, exp_alerts: []}
+      - alertname: SandkeeperAgentsBusy
+        eval_time: 27m
+        exp_alerts:
+          - exp_labels: {severity: warning}
+            exp_annotations:
+              summary: Most agents are overcommitted, and their use of CPU or memory is high.
+              runbook: docs/operate/runbooks.md#sandkeeperagentsbusy
+
   - name: SandkeeperAgentDown
     interval: 1m
     input_series:

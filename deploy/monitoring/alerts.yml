@@ -220,6 +220,16 @@ groups:
           summary: Agents are short of {{ $labels.resource }}, and get no new sandboxes.
           runbook: docs/operate/runbooks.md#sandkeeperagentunderpressure
 
+      - alert: SandkeeperAgentsBusy
+        expr: |
+          max by (cluster) (sandkeeper_agents_busy and on (job, instance) sandkeeper_raft_has_leader == 1)
+          / max by (cluster) (sandkeeper_agent_sessions and on (job, instance) sandkeeper_raft_has_leader == 1) > 0.5
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: Most agents are overcommitted, and their use of CPU or memory is high.
+          runbook: docs/operate/runbooks.md#sandkeeperagentsbusy
+
       - alert: SandkeeperAgentDown
         expr: up{job="sandkeeper-agent"} == 0
         for: 5m

@@ -152,6 +152,7 @@ async fn metrics(Shared(pages): Shared<Pages>, headers: HeaderMap) -> impl IntoR
             status: &status,
             state: &state,
             sessions: pages.sessions.count(),
+            busy_agents: pages.sessions.busy_count(),
             failing_transfers: pages.sessions.failing_transfers(),
             now: state.now(wall()),
             queue: pages.queue.len(),

@@ -9,6 +9,7 @@
 
 mod backups;
 mod creates;
+mod fleet;
 mod labels;
 mod pools;
 mod scraped;
@@ -30,6 +31,7 @@ pub use sandkeeper_telemetry::metrics::DROPPED_LOG_LINES;
 
 use self::backups::BackupMetrics;
 use self::creates::CreateMetrics;
+use self::fleet::FleetMetrics;
 pub use self::labels::{CallLabels, CommandLabels, Number, OneLabel};
 use self::pools::PoolMetrics;
 use self::scraped::Scraped;
@@ -88,6 +90,7 @@ pub struct Metrics {
     pub limited_calls: Family<OneLabel, Counter>,
     pub ingress: bounds::Counters,
     registry: Registry,
+    fleet: FleetMetrics,
     pools: PoolMetrics,
     scraped: Scraped,
     /// Serializes scrapes, so that none sees another's values.
@@ -141,6 +144,7 @@ impl Metrics {
             limited_calls: Family::default(),
             ingress: bounds::Counters::default(),
             registry: Registry::with_prefix(PREFIX),
+            fleet: FleetMetrics::default(),
             pools: PoolMetrics::default(),
             scraped: Scraped::default(),
             scrape: Mutex::default(),
@@ -228,6 +232,7 @@ impl Metrics {
         self.templates.register(to);
         self.tls.register(to);
         self.backups.register(to);
+        self.fleet.register(to);
         self.pools.register(to);
         self.scraped.register(to);
     }
@@ -238,6 +243,7 @@ impl Metrics {
     /// If a metric cannot be encoded.
     pub fn scrape(&self, sources: &Sources<'_>) -> Result<String, fmt::Error> {
         let _one = self.scrape.lock();
+        self.fleet.compute(sources.state, sources.busy_agents);
         self.pools.compute(sources.state);
         self.scraped.compute(sources);
         self.volumes.compute(sources.state, sources.now, sources.failing_transfers);
@@ -296,6 +302,7 @@ mod tests {
             serves: true,
             state: &world.state,
             sessions: 2,
+            busy_agents: 1,
             failing_transfers: 3,
             now: world.state.last_time(),
             queue: 5,
@@ -316,6 +323,8 @@ mod tests {
             "sandkeeper_capacity_total{resource=\"slots\"} 100",
             "sandkeeper_capacity{resource=\"slots\"} 100",
             "sandkeeper_capacity_allocated{resource=\"slots\"} 1",
+            "sandkeeper_agents_busy 1",
+            "sandkeeper_devices_offered 0",
             "sandkeeper_requests_remembered 1",
             "sandkeeper_agent_sessions 2",
             "sandkeeper_decider_queue_commands 5",

@@ -26,7 +26,7 @@ impl PoolMetrics {
     pub(crate) fn register(&self, to: &mut Registry) {
         to.register(
             "pool_waiting",
-            "What the sandboxes that wait for capacity request, by pool and resource",
+            "What the sandboxes that wait for capacity would reserve, by pool and resource",
             self.waiting.clone(),
         );
         to.register("pool_agents", "Registered agents, by pool", self.agents.clone());

@@ -10,7 +10,7 @@ use prometheus_client::registry::Registry;
 use sandkeeper_control_consensus::raft::node::{MemberHealth, NodeStatus, Role};
 use sandkeeper_control_log::storage::log::LogStats;
 use sandkeeper_control_log::storage::space::DiskUsage;
-use sandkeeper_statemachine::{AgentStatus, Capacity, Phase, Pressure, State, Timestamp};
+use sandkeeper_statemachine::{Phase, State, Timestamp};
 
 use crate::labels::{MemberLabel, Number, Numbers, set};
 
@@ -35,12 +35,6 @@ pub(crate) struct Scraped {
     member_up: Family<MemberLabel, Number>,
     member_lag: Family<MemberLabel, Number>,
     sandboxes: Numbers,
-    agents: Numbers,
-    agents_cordoned: Number,
-    agents_under_pressure: Numbers,
-    capacity_total: Numbers,
-    capacity_allocated: Numbers,
-    capacity_free: Numbers,
     tokens_expiring: Number,
     requests: Number,
     request_bytes: Number,
@@ -68,6 +62,8 @@ pub struct Sources<'a> {
     pub state: &'a State,
     /// Agents that have a session with this node.
     pub sessions: usize,
+    /// Those of them that are busy.
+    pub busy_agents: usize,
     /// Their volume transfers whose last attempt failed.
     pub failing_transfers: usize,
     /// The time of the scrape.
@@ -134,25 +130,6 @@ impl Scraped {
             self.history_thrown_away.clone(),
         );
         to.register("sandboxes", "Sandboxes in the state, by phase", self.sandboxes.clone());
-        to.register("agents", "Agents in the state, by status", self.agents.clone());
-        to.register(
-            "agents_cordoned",
-            "Cordoned agents, which receive no new sandboxes",
-            self.agents_cordoned.clone(),
-        );
-        to.register(
-            "agents_under_pressure",
-            "Agents that receive no new sandboxes because they are short of this resource",
-            self.agents_under_pressure.clone(),
-        );
-        to.register("capacity", "Total capacity of all agents, by resource", self.capacity_total.clone());
-        to.register("capacity_total", "Deprecated name of sandkeeper_capacity", self.capacity_total.clone());
-        to.register("capacity_allocated", "Allocated capacity, by resource", self.capacity_allocated.clone());
-        to.register(
-            "capacity_free",
-            "Capacity available to new sandboxes, by resource",
-            self.capacity_free.clone(),
-        );
         to.register(
             "tokens_expiring",
             "Long-lived tokens that expire within 7 days",
@@ -257,31 +234,9 @@ impl Scraped {
             set(&self.sandboxes, "phase", phase.as_str(), state.count_in(phase) - suspended);
         }
         set(&self.sandboxes, "phase", "SUSPENDED", state.count_suspended() + state.count_saved());
-        let lost = state.agents().filter(|agent| agent.status == AgentStatus::Lost).count() as u64;
-        set(&self.agents, "status", "READY", state.agent_count() as u64 - lost);
-        set(&self.agents, "status", "LOST", lost);
-        self.agents_cordoned.set(state.agents().filter(|agent| agent.cordoned).count() as u64);
-        let short: Vec<_> =
-            state.agents().filter_map(|agent| agent.pressure).flat_map(Pressure::names).collect();
-        for &resource in Pressure::RESOURCES {
-            let agents = short.iter().filter(|name| **name == resource).count();
-            set(&self.agents_under_pressure, "resource", resource, agents as u64);
-        }
-        let capacity = state.capacity();
-        let disk = state.disk_capacity();
-        set_capacity(&self.capacity_total, capacity.total, disk.total);
-        set_capacity(&self.capacity_allocated, capacity.allocated, disk.allocated);
-        set_capacity(&self.capacity_free, capacity.free, disk.free);
         self.requests.set(state.request_count() as u64);
         self.request_bytes.set(state.request_bytes() as u64);
         let (used, limit) = state.request_table_usage();
         self.request_usage.set(used as f64 / limit as f64);
     }
-}
-
-fn set_capacity(family: &Numbers, capacity: Capacity, disk_bytes: u64) {
-    set(family, "resource", "slots", capacity.slots);
-    set(family, "resource", "cpu_millis", capacity.cpu_millis);
-    set(family, "resource", "memory_bytes", capacity.memory_bytes);
-    set(family, "resource", "disk_bytes", disk_bytes);
 }

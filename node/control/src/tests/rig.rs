@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use sandkeeper_control_settings::{self as config, Config};
 use sandkeeper_proto::v1;
+use sandkeeper_proto::v1::access_service_client::AccessServiceClient;
 use sandkeeper_proto::v1::agent_service_client::AgentServiceClient;
 use sandkeeper_proto::v1::cluster_service_client::ClusterServiceClient;
 use sandkeeper_proto::v1::event_service_client::EventServiceClient;
@@ -120,6 +121,10 @@ impl Rig {
 
     pub(super) fn agents(&self) -> AgentServiceClient<Channel> {
         AgentServiceClient::new(self.channel.clone())
+    }
+
+    pub(super) fn access(&self) -> AccessServiceClient<Channel> {
+        AccessServiceClient::new(self.channel.clone())
     }
 
     pub(super) fn volumes(&self) -> VolumeServiceClient<Channel> {
