@@ -4,10 +4,10 @@
 
 pub mod config {
     pub use sandkeeper_agent_settings::{
-        AcceleratorChoice, AgentConfig, Capacity, ContainerdConfig, CpuLevel, DEFAULT_HEARTBEAT_INTERVAL,
-        DEFAULT_POOL, DEFAULT_PORT_RANGE, DEFAULT_PROCESSES, DEFAULT_SUBNET, DEFAULT_TERMINATE_GRACE,
-        NetworkConfig, OciConfig, OnPressure, ProcessConfig, QemuConfig, Reserve, RuntimeConfig,
-        SimulatedConfig, StoreAccess, TlsConfig, TokenSource, VolumesConfig, default_agent_id,
+        AcceleratorChoice, AgentConfig, Capacity, ContainerdConfig, CpuLevel, DEFAULT_CDI_DIRS,
+        DEFAULT_HEARTBEAT_INTERVAL, DEFAULT_POOL, DEFAULT_PORT_RANGE, DEFAULT_PROCESSES, DEFAULT_SUBNET,
+        DEFAULT_TERMINATE_GRACE, NetworkConfig, OciConfig, OnPressure, ProcessConfig, QemuConfig, Reserve,
+        RuntimeConfig, SimulatedConfig, StoreAccess, TlsConfig, TokenSource, VolumesConfig, default_agent_id,
     };
 }
 

@@ -26,6 +26,8 @@ pub const DEFAULT_TERMINATE_GRACE: Duration = Duration::from_secs(10);
 pub const DEFAULT_PORT_RANGE: RangeInclusive<u16> = 20_000..=29_999;
 /// The default pool of an agent.
 pub const DEFAULT_POOL: &str = "default";
+/// The default directories of CDI files, as in other container engines.
+pub const DEFAULT_CDI_DIRS: [&str; 2] = ["/etc/cdi", "/var/run/cdi"];
 
 /// The settings of one agent.
 #[derive(Clone, Debug)]
@@ -70,6 +72,10 @@ pub struct AgentConfig {
     pub tls: TlsConfig,
     /// Where `/metrics`, `/healthz` and `/readyz` are served. They cover all agents of the process. `None`: nowhere.
     pub listen_http: Option<SocketAddr>,
+    /// The kinds of devices that it offers to containers, such as `nvidia.com/gpu`. Only the runtime `oci` can.
+    pub device_kinds: Vec<String>,
+    /// The directories of the CDI files that describe devices. A later directory overrides an earlier one.
+    pub cdi_dirs: Vec<PathBuf>,
 }
 
 impl AgentConfig {
@@ -96,6 +102,8 @@ impl AgentConfig {
             volumes: VolumesConfig::default(),
             tls: TlsConfig::default(),
             listen_http: None,
+            device_kinds: Vec::new(),
+            cdi_dirs: DEFAULT_CDI_DIRS.map(PathBuf::from).into(),
         }
     }
 }
