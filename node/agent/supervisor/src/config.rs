@@ -7,6 +7,7 @@ use nix::sys::signal::Signal;
 use nix::sys::signalfd::siginfo;
 use serde::{Deserialize, Serialize};
 
+use crate::message::Failure;
 use crate::user::{User, read_regular};
 
 /// A main command that runs no program. The sandbox waits, and exits with 0 on a signal for which [`ends_pause`] is true.
@@ -36,6 +37,9 @@ pub struct Config {
     /// The user of the workload, and the default for tasks. If `None`, everything runs as the supervisor's own user, and
     /// a task that names a user is refused.
     pub user: Option<User>,
+    /// The groups of the sandbox's devices. A task has them whichever user it names.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub device_groups: Vec<u32>,
     /// RLIMIT_DATA of the workload and of each command, in bytes.
     pub data_limit: Option<u64>,
     /// The workload's `oom_score_adj`. It should be between the supervisor's and that of tasks.
@@ -68,6 +72,11 @@ pub struct Config {
 impl Config {
     pub(crate) fn task_oom_score(&self) -> i32 {
         self.task_oom_score_adj.unwrap_or(1_000)
+    }
+
+    /// The user that a task names. See [`User::resolve`].
+    pub(crate) fn resolve_user(&self, name: &str) -> Result<Option<User>, Failure> {
+        Ok(User::resolve(name, self.user.as_ref())?.map(|user| user.with_groups(&self.device_groups)))
     }
 
     /// Applies [`Self::envs_file`].

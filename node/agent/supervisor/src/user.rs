@@ -60,6 +60,16 @@ impl User {
         }
     }
 
+    /// This user with further supplementary groups.
+    pub(crate) fn with_groups(mut self, groups: &[u32]) -> Self {
+        for group in groups {
+            if !self.groups.contains(group) {
+                self.groups.push(*group);
+            }
+        }
+        self
+    }
+
     /// Switches the calling process to this user permanently. A user other than root loses all capabilities.
     pub fn assume(&self) -> io::Result<()> {
         self.assume_groups()?;

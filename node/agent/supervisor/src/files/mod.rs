@@ -35,7 +35,7 @@ use crate::user::User;
 /// Serves a `File`, `ReadFiles` or `WriteFiles` task. It may change the user of the calling process.
 pub(crate) fn serve(connection: &mut Connection, task: Task, config: &Config) -> Result<(), Failure> {
     rustix::process::umask(Mode::WGRP | Mode::WOTH);
-    let resolve = |name: &str| User::resolve(name, config.user.as_ref());
+    let resolve = |name: &str| config.resolve_user(name);
     let exit_code = match task {
         Task::File(v1::FileOperation { path, user, privileged, operation: Some(operation) }) => {
             let user = resolve(&user)?;
@@ -83,7 +83,7 @@ pub(crate) struct NewWatcher {
 pub(crate) fn serve_watcher(mut connection: Connection, new: NewWatcher, config: &Config) {
     let NewWatcher { id, path, user, privileged, options, control } = new;
     let open = || -> Result<Watcher, Failure> {
-        let user = User::resolve(&user, config.user.as_ref())?;
+        let user = config.resolve_user(&user)?;
         assume(user.as_ref(), privileged)?;
         connection.send(message::started(None, 0))?;
         let path = Paths::new(config, user.as_ref()).absolute(&path);

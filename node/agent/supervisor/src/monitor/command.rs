@@ -78,13 +78,14 @@ impl<'a> Command<'a> {
             .map(Duration::try_from)
             .transpose()
             .map_err(|_| Failure::new(TunnelFailureKind::Invalid, "the timeout must not be negative"))?;
-        let user = User::resolve(&spec.user, config.user.as_ref()).map_err(|failure| match failure.kind {
+        let user = config.resolve_user(&spec.user).map_err(|failure| match failure.kind {
             TunnelFailureKind::NotFound => Failure::new(user_error, failure.reason),
             _ => failure,
         })?;
 
         let is_login = spec.session != 0 && spec.user.is_empty();
-        let user = if is_login { user.map(User::logged_in) } else { user };
+        let log_in = |user: User| user.logged_in().with_groups(&config.device_groups);
+        let user = if is_login { user.map(log_in) } else { user };
         let mut envs = config.envs.clone();
         let as_docker = config.as_docker && spec.session == 0 && task.job_setup.is_none();
         if let Some(user) = &user {
