@@ -43,6 +43,7 @@ static EGRESS: LazyLock<Family<Labels<2>, Counter>> = LazyLock::new(|| {
     decisions
 });
 static EVICTIONS: LazyLock<Family<Labels<1>, Counter>> = LazyLock::new(Family::default);
+static LOAD: Mutex<Load> = Mutex::new(Load { used_bytes: 0, usable_bytes: 0, is_busy: false });
 static SOURCES: Mutex<Vec<Weak<Source>>> = Mutex::new(Vec::new());
 static CREDENTIALS: Mutex<Option<Credentials>> = Mutex::new(None);
 
@@ -181,6 +182,19 @@ pub fn count_evictions(resource: &'static str, count: u64) {
     EVICTIONS.get_or_create(&[("resource", resource)]).inc_by(count);
 }
 
+/// The real use of an overcommitted agent's sandboxes.
+#[derive(Clone, Copy, Debug)]
+pub struct Load {
+    pub used_bytes: u64,
+    pub usable_bytes: u64,
+    pub is_busy: bool,
+}
+
+/// Makes scrapes report this load.
+pub fn report_load(load: Load) {
+    *LOAD.lock() = load;
+}
+
 /// Makes scrapes report on this certificate.
 pub fn report_credentials(credentials: Credentials) {
     *CREDENTIALS.lock() = Some(credentials);
@@ -241,6 +255,7 @@ impl Monitored for Process {
             "Sandboxes and builds evicted under pressure, by resource",
             EVICTIONS.clone(),
         );
+        register_load(to);
         register_volumes(to, &sources);
         if let Ok(disk) = Space::of(&self.data_dir) {
             gauge(to, "agent_disk_free_bytes", "Free space for the data directory", disk.free);
@@ -280,6 +295,18 @@ fn register_snapshots(to: &mut Registry, sources: &[Arc<Source>]) {
     to.register("agent_sandboxes", "Sandboxes on the agent, by state", sandboxes);
     to.register("agent_capacity", "Capacity that the agent offers, by resource", capacity);
     to.register("agent_capacity_allocated", "Capacity that its sandboxes hold, by resource", allocated);
+}
+
+fn register_load(to: &mut Registry) {
+    let Load { used_bytes, usable_bytes, is_busy } = *LOAD.lock();
+    gauge(
+        to,
+        "agent_memory_used_bytes",
+        "Memory that the sandboxes of an overcommitted agent hold",
+        used_bytes,
+    );
+    gauge(to, "agent_memory_usable_bytes", "Memory that they may hold before evictions begin", usable_bytes);
+    gauge(to, "agent_busy", "1 if the agent is overcommitted, and its real use is high", u64::from(is_busy));
 }
 
 fn register_volumes(to: &mut Registry, sources: &[Arc<Source>]) {

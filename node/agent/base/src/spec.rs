@@ -4,6 +4,7 @@ mod egress;
 mod environment;
 mod options;
 mod saved_memory;
+mod size;
 mod trust;
 mod volume;
 
@@ -18,9 +19,9 @@ use serde::{Deserialize, Serialize};
 pub use self::egress::EgressPlan;
 pub use self::environment::Environment;
 pub use self::saved_memory::SavedMemory;
+pub use self::size::{Overcommit, Reservation, Size};
 pub use self::trust::*;
 pub use self::volume::{HOME, VolumeKind, VolumeSpec, in_mount_order, is_reserved};
-use crate::capacity::Capacity;
 
 /// The longest sandbox id: a UUID has 36 characters, an adopted sandbox's name up to 63.
 const MAX_ID: usize = 128;
@@ -72,6 +73,12 @@ pub struct SandboxSpec {
     pub cpu_millis: u64,
     /// Memory in bytes. 0: unspecified.
     pub memory_bytes: u64,
+    /// What it reserves of these limits. `None`: all.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub reservation: Option<Reservation>,
+    /// The CDI names of the devices that its container gets.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub devices: Vec<String>,
     /// Its labels.
     pub labels: BTreeMap<String, String>,
     /// The cluster that it belongs to. Empty: it is unmanaged.
@@ -183,11 +190,6 @@ impl fmt::Display for Check {
 }
 
 impl SandboxSpec {
-    /// The capacity that it needs.
-    pub fn needs(&self) -> Capacity {
-        Capacity { slots: 1, cpu_millis: self.cpu_millis, memory_bytes: self.memory_bytes }
-    }
-
     /// Whether it may run containers of its own.
     pub fn nesting(&self) -> bool {
         self.options.as_ref().is_some_and(|options| options.nesting)

@@ -9,7 +9,7 @@ use std::time::Duration;
 use crate::boottime::BootTime;
 use crate::capacity::Capacity;
 use crate::lease::LeaseTerms;
-use crate::spec::{EgressPlan, SandboxSpec, SavedMemory};
+use crate::spec::{EgressPlan, Overcommit, SandboxSpec, SavedMemory, Size};
 
 /// What a create command asks for: a sandbox's spec, and the terms under which it may run.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -65,8 +65,8 @@ pub struct Sandbox {
     pub idle: bool,
     /// The progress of changing its egress rules.
     pub egress: Egress,
-    /// The limits that the runtime enforces. They differ from the spec's until a resize is complete.
-    pub size: Capacity,
+    /// The size that the runtime enforces. It differs from the spec's until a resize is complete.
+    pub size: Size,
     /// A resize is in progress.
     pub is_resizing: bool,
 }
@@ -209,7 +209,7 @@ impl Sandbox {
         let enforced = order.spec.egress_plan.as_ref().map_or_else(of_networks, |plan| plan.digest);
         Self {
             generation,
-            size: order.spec.needs(),
+            size: order.spec.size(),
             is_resizing: false,
             order,
             egress: Egress { enforced, ..Egress::default() },
@@ -289,15 +289,23 @@ impl Sandbox {
         }
     }
 
-    fn ports(&self) -> BTreeSet<u16> {
+    /// The specs of its generations that have not ended.
+    fn live_specs(&self) -> impl Iterator<Item = &SandboxSpec> {
         let ended = match &self.phase {
             Phase::Exited { .. } | Phase::Failed(_) => true,
             Phase::Stopping { ended, .. } => *ended,
             Phase::Creating { .. } | Phase::Probing | Phase::Running | Phase::Ending { .. } => false,
         };
         let own = (!ended).then_some(&self.order);
-        let orders = own.into_iter().chain(self.next());
-        orders.flat_map(|order| order.spec.published()).map(|(_, host_port)| host_port).collect()
+        own.into_iter().chain(self.next()).map(|order| &*order.spec)
+    }
+
+    fn ports(&self) -> BTreeSet<u16> {
+        self.live_specs().flat_map(SandboxSpec::published).map(|(_, host_port)| host_port).collect()
+    }
+
+    fn overcommit(&self) -> Overcommit {
+        self.live_specs().map(SandboxSpec::overcommit).max().unwrap_or_default()
     }
 
     fn is_leased(&self) -> bool {
@@ -324,6 +332,10 @@ pub struct Table {
     deadlines: BTreeSet<(BootTime, String)>,
     /// How many are under a lease.
     leased: usize,
+    /// How many reserve less than one of their limits.
+    overcommitted: usize,
+    /// How many of those reserve less than their memory limit.
+    overcommitted_memory: usize,
 }
 
 impl Table {
@@ -376,6 +388,15 @@ impl Table {
         self.leased > 0
     }
 
+    /// The highest overcommit of any sandbox.
+    pub fn overcommit(&self) -> Overcommit {
+        match (self.overcommitted, self.overcommitted_memory) {
+            (0, _) => Overcommit::None,
+            (_, 0) => Overcommit::Cpu,
+            _ => Overcommit::Memory,
+        }
+    }
+
     /// The earliest deadline.
     pub fn next_deadline(&self) -> Option<BootTime> {
         self.deadlines.first().map(|(deadline, _)| *deadline)
@@ -396,6 +417,8 @@ impl Table {
             self.deadlines.insert((deadline, id.clone()));
         }
         self.leased += usize::from(sandbox.is_leased());
+        self.overcommitted += usize::from(sandbox.overcommit() != Overcommit::None);
+        self.overcommitted_memory += usize::from(sandbox.overcommit() == Overcommit::Memory);
         self.sandboxes.insert(id, sandbox);
     }
 
@@ -410,6 +433,8 @@ impl Table {
             self.deadlines.remove(&(deadline, sandbox_id.to_owned()));
         }
         self.leased -= usize::from(sandbox.is_leased());
+        self.overcommitted -= usize::from(sandbox.overcommit() != Overcommit::None);
+        self.overcommitted_memory -= usize::from(sandbox.overcommit() == Overcommit::Memory);
     }
 }
 
@@ -426,6 +451,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
+    use crate::spec::Reservation;
 
     fn order(id: u8, generation: u64, port: u16, expires_at: Option<u64>) -> Order {
         Order {
@@ -435,6 +461,7 @@ mod tests {
                 ports: vec![port],
                 cpu_millis: u64::from(id) + generation,
                 memory_bytes: 10 * generation,
+                reservation: (id > 2).then_some(Reservation { cpu_millis: 1, memory_bytes: 10 }),
                 ..SandboxSpec::default()
             }),
             expires_at: expires_at.map(BootTime),
@@ -491,6 +518,22 @@ mod tests {
                 prop_assert_eq!(table.used().cpu_millis, cpu);
             }
         }
+    }
+
+    #[test]
+    fn an_agent_is_overcommitted_until_its_last_such_sandbox_has_ended() {
+        let mut table = Table::default();
+        for (id, generation, expected) in
+            [(1, 2, Overcommit::None), (3, 1, Overcommit::Cpu), (4, 2, Overcommit::Memory)]
+        {
+            table.put(Sandbox::creating(order(id, generation, id.into(), None)));
+            assert_eq!(table.overcommit(), expected);
+        }
+        assert_eq!(table.used(), Capacity { slots: 3, cpu_millis: 5, memory_bytes: 40 });
+        table.put(table.get("s4").unwrap().in_phase(Phase::Failed(StartFailure::default())));
+        assert_eq!(table.overcommit(), Overcommit::Cpu);
+        table.remove("s3");
+        assert_eq!(table.overcommit(), Overcommit::None);
     }
 
     #[test]

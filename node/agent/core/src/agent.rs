@@ -11,10 +11,10 @@ use sandkeeper_agent_activity::Activity;
 use sandkeeper_agent_base::boottime::BootTime;
 use sandkeeper_agent_base::ledger::Ledger;
 use sandkeeper_agent_base::spec::{EgressPlan, NetworkMode};
-use sandkeeper_agent_base::table::{Phase, Sandbox, Table};
+use sandkeeper_agent_base::table::{Kill, Phase, Sandbox, Table};
 use sandkeeper_agent_images::cluster_client::ClusterClient;
 use sandkeeper_agent_jobs::Jobs;
-use sandkeeper_agent_runtimes::pressure::Gauge;
+use sandkeeper_agent_runtimes::pressure::{Enclosure, Gauge, Resource};
 use sandkeeper_agent_runtimes::readiness::Marks;
 use sandkeeper_agent_runtimes::runtime::{Exited, Recovered, Runtime};
 use sandkeeper_agent_settings::{AgentConfig, OnPressure, StoreAccess};
@@ -22,6 +22,7 @@ use sandkeeper_async::try_blocking;
 use sandkeeper_failpoints::{Bug, planted};
 use sandkeeper_proto::v1;
 use sandkeeper_telemetry::trace::Span;
+use sandkeeper_vocabulary::capabilities::RESERVATIONS;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, sleep_until, timeout};
@@ -32,6 +33,7 @@ use crate::error::AgentError;
 use crate::essential::supervise;
 use crate::execute::{Executor, Parts};
 use crate::mailbox::{self, Message};
+use crate::overcommit::Watcher;
 use crate::plan::{Action, Fence, Input, State, plan};
 use crate::pressure::Monitor;
 use crate::session::{self, AgentStatus, Sessions};
@@ -88,12 +90,7 @@ async fn run(
         sandboxes = state.table.len(),
         "agent started"
     );
-    let (agent_status, status_receiver) = watch::channel(AgentStatus {
-        cluster_id: state.fence.cluster_id.clone().unwrap_or_default(),
-        term: state.fence.term,
-        used: state.table.used(),
-        leased: state.table.is_leased(),
-    });
+    let (agent_status, status_receiver) = watch::channel(AgentStatus::new(&state));
     let cluster = ClusterClient::new(control_nodes.directory.subscribe(), control_nodes.connections.dialer());
     if let Some(images) = runtime.images() {
         images.connect(cluster.clone());
@@ -109,7 +106,7 @@ async fn run(
     let sessions = Arc::new(Sessions::new(
         &config,
         &state.fence.incarnation,
-        status_receiver,
+        status_receiver.clone(),
         sender.clone(),
         control_nodes.connections,
         control_nodes.directory,
@@ -122,7 +119,7 @@ async fn run(
         agent_status,
         mailbox: sender.clone(),
         token: token.clone(),
-        host: config.host,
+        host: config.host.clone(),
         grace: config.terminate_grace,
         max_tunnels: config.max_tunnels,
         marks,
@@ -149,6 +146,9 @@ async fn run(
             };
             tasks.spawn(token.clone().run_until_cancelled_owned(monitor.run()).map(drop).boxed());
         }
+    }
+    if let Some(watcher) = overcommit_watcher(&config, &runtime, sender, status_receiver, &sessions) {
+        tasks.spawn(token.clone().run_until_cancelled_owned(watcher.run()).map(drop).boxed());
     }
     session_manager.spawn(session::keep(sessions, token.clone()));
     tasks.spawn(sweep(Arc::clone(&runtime), token.clone()));
@@ -188,6 +188,30 @@ async fn run(
     result
 }
 
+/// `None`: the runtime reserves every limit in full, or has no workloads.
+fn overcommit_watcher(
+    config: &AgentConfig,
+    runtime: &Arc<dyn Runtime>,
+    mailbox: mpsc::Sender<Message>,
+    status: watch::Receiver<AgentStatus>,
+    sessions: &Sessions,
+) -> Option<Watcher> {
+    if !runtime.features().iter().any(|feature| feature == RESERVATIONS) {
+        return None;
+    }
+    let gauge = Gauge::all(&**runtime).into_iter().find(|gauge| gauge.resource == Resource::Memory)?;
+    Some(Watcher {
+        enclosure: Arc::new(Enclosure::new(&gauge, config.capacity)),
+        gauge,
+        reports: config.on_pressure != OnPressure::Ignore,
+        evicts: config.on_pressure == OnPressure::Evict,
+        runtime: Arc::clone(runtime),
+        mailbox,
+        status,
+        load: sessions.load.clone(),
+    })
+}
+
 /// The janitor: removes leftovers of unknown sandboxes, at start and then periodically.
 async fn sweep(runtime: Arc<dyn Runtime>, token: CancellationToken) {
     let mut total = 0;
@@ -224,7 +248,7 @@ async fn resume(
     let ready = try_blocking(move || marks.recover(&generations)).await;
     let ready = ready.unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()))?;
     let mut probes = Vec::new();
-    for Recovered { order, mut phase, expired, lease_over } in recovered {
+    for Recovered { order, mut phase, expired, lease_over, evicted } in recovered {
         let unready = order.spec.readiness.is_some() && !ready.contains(&order.spec.sandbox_id);
         let mut sandbox = Sandbox::starting(order.clone(), BootTime::now());
         // Its rules may have changed since its start, and their secrets were only in memory.
@@ -235,7 +259,8 @@ async fn resume(
             phase = Phase::Probing;
             probes.push(Action::Probe { order, until: sandbox.start_by });
         }
-        table.put(Sandbox { guarded: sandbox.order.lease, phase, expired, lease_over, ..sandbox });
+        let kill = evicted.then_some(Kill::Evicted);
+        table.put(Sandbox { guarded: sandbox.order.lease, phase, expired, lease_over, kill, ..sandbox });
     }
     Ok(probes)
 }

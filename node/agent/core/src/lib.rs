@@ -16,6 +16,7 @@ pub mod error;
 pub mod essential;
 mod execute;
 mod mailbox;
+mod overcommit;
 mod plan;
 mod pressure;
 mod session;

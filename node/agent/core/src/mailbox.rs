@@ -69,6 +69,16 @@ pub(crate) enum Message {
     },
 }
 
+/// Sends a message to the loop, and waits for its response. `None`: the agent is shutting down.
+pub(crate) async fn request<T>(
+    mailbox: &mpsc::Sender<Message>,
+    message: impl FnOnce(oneshot::Sender<T>) -> Message,
+) -> Option<T> {
+    let (sender, response) = oneshot::channel();
+    mailbox.send(message(sender)).await.ok()?;
+    response.await.ok()
+}
+
 /// A sandbox of the agent's cluster that has processes or files on this host.
 #[derive(Debug)]
 pub(crate) struct Resident {

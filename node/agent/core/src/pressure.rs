@@ -17,10 +17,10 @@ use sandkeeper_agent_runtimes::pressure::{
 };
 use sandkeeper_agent_runtimes::runtime::Runtime;
 use sandkeeper_async::Backoff;
-use tokio::sync::{mpsc, oneshot, watch};
+use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::mailbox::{Message, Resident};
+use crate::mailbox::{Message, Resident, request};
 
 /// The interval between checks while a victim ends, and while its resources come back.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -234,7 +234,7 @@ impl Monitor {
     }
 
     async fn clear_exited(&self) {
-        let mut residents = self.request(Message::Residents).await.unwrap_or_default();
+        let mut residents = request(&self.mailbox, Message::Residents).await.unwrap_or_default();
         residents.retain(|one| one.has_exited);
         let demands = self.measure(&residents).await;
         let Some(before) = self.gauge.read().await else { return };
@@ -253,7 +253,7 @@ impl Monitor {
 
     async fn evict_one(&self, episode: &mut Episode) -> Outcome {
         let resource = self.gauge.resource;
-        let mut residents = self.request(Message::Residents).await.unwrap_or_default();
+        let mut residents = request(&self.mailbox, Message::Residents).await.unwrap_or_default();
         residents.retain(|one| !one.has_exited && !episode.evicted.contains(&Generation::new(&one.spec)));
         let began = Instant::now();
         let mut demands = self.measure(&residents).await;
@@ -307,7 +307,7 @@ impl Monitor {
 
     /// Evicts the sandbox that has made the kernel kill a process, so that the outcome does not depend on who was faster.
     async fn follow_kernel(&self, kills: &mut KernelKills) {
-        let residents = self.request(Message::Residents).await.unwrap_or_default();
+        let residents = request(&self.mailbox, Message::Residents).await.unwrap_or_default();
         let unlimited: Vec<_> = residents
             .into_iter()
             .filter(|one| !one.has_exited && self.runtime.reserved_memory(&one.spec) == 0)
@@ -328,7 +328,7 @@ impl Monitor {
         let step = || {
             let sandbox = Arc::clone(sandbox);
             let reason = reason.clone();
-            self.request(move |done| Message::Evict {
+            request(&self.mailbox, move |done| Message::Evict {
                 sandbox,
                 reason,
                 discards: resource != Resource::Memory,
@@ -350,12 +350,5 @@ impl Monitor {
         if timeout(limit, eviction).await.is_err() {
             tracing::warn!(sandbox_id, "an eviction has not finished within {limit:?}");
         }
-    }
-
-    /// `None`: the agent is shutting down.
-    async fn request<T>(&self, message: impl FnOnce(oneshot::Sender<T>) -> Message) -> Option<T> {
-        let (sender, response) = oneshot::channel();
-        self.mailbox.send(message(sender)).await.ok()?;
-        response.await.ok()
     }
 }

@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::path::Path;
+use std::time::Duration;
 
 use sandkeeper_volumes::disk_space::Space;
 
@@ -25,15 +26,21 @@ impl Supply {
 
 /// The memory of the host, and of each control group with a limit from `group` upwards. Usable swap counts as available.
 pub(crate) fn memory(group: Option<&Path>) -> Vec<Supply> {
-    memory_given(&read(Path::new("/proc"), "meminfo"), group)
+    memory_given(&read(Path::new("/proc"), "meminfo"), group, true)
 }
 
-fn memory_given(meminfo: &str, group: Option<&Path>) -> Vec<Supply> {
+/// Like [`memory`], but without swap, which sandboxes with a limit cannot use.
+pub(crate) fn physical_memory(group: Option<&Path>) -> Vec<Supply> {
+    memory_given(&read(Path::new("/proc"), "meminfo"), group, false)
+}
+
+fn memory_given(meminfo: &str, group: Option<&Path>, counts_swap: bool) -> Vec<Supply> {
     let [Some(host), Some(available), Some(swap)] =
         ["MemTotal:", "MemAvailable:", "SwapFree:"].map(|key| Some(field(meminfo, key)? << 10))
     else {
         return Vec::new();
     };
+    let swap = if counts_swap { swap } else { 0 };
     let of_group = |group: &Path| {
         let total = number(group, &["memory.max", "memory.limit_in_bytes"]).filter(|limit| *limit < host)?;
         let left = |limit, used| Some(number(group, &[limit])?.saturating_sub(number(group, &[used])?));
@@ -52,7 +59,7 @@ fn memory_given(meminfo: &str, group: Option<&Path>) -> Vec<Supply> {
 }
 
 /// The memory of a control group that the kernel cannot drop: that of processes and of files in a tmpfs.
-fn memory_held(group: &Path) -> Option<u64> {
+pub(crate) fn memory_held(group: &Path) -> Option<u64> {
     let stat = read(group, "memory.stat");
     let sum = |keys: &[&str]| keys.iter().map(|key| field(&stat, key)).sum::<Option<u64>>();
     sum(&["total_rss", "total_shmem"]).or_else(|| {
@@ -66,6 +73,21 @@ pub(crate) fn memory_and_swap(group: &Path) -> Option<u64> {
     let swap =
         number(group, &["memory.swap.current"]).or_else(|| field(&read(group, "memory.stat"), "total_swap"));
     Some(memory_held(group)? + swap.unwrap_or(0))
+}
+
+/// The kernel's own memory that counts against the limit of a version 1 group, but not in [`memory_held`]. That version
+/// does not tell caches apart, so this is at most what the whole host cannot reclaim.
+pub(crate) fn uncounted_kernel_memory(group: &Path) -> u64 {
+    let Some(charged) = number(group, &["memory.kmem.usage_in_bytes"]) else { return 0 };
+    let meminfo = read(Path::new("/proc"), "meminfo");
+    let kinds = ["SUnreclaim:", "PageTables:", "KernelStack:", "Percpu:"];
+    charged.min(kinds.iter().filter_map(|key| field(&meminfo, key)).sum::<u64>() << 10)
+}
+
+/// The CPU time of a control group's processes.
+pub(crate) fn cpu_time(group: &Path) -> Option<Duration> {
+    let v1 = number(group, &["cpuacct.usage"]).map(Duration::from_nanos);
+    v1.or_else(|| field(&read(group, "cpu.stat"), "usage_usec").map(Duration::from_micros))
 }
 
 /// How many processes of this host the kernel has killed for lack of memory.
@@ -120,7 +142,7 @@ mod tests {
             }
             let available = |swap: u64| {
                 let meminfo = format!("MemTotal:  8 kB\nMemAvailable:  2 kB\nSwapFree:  {swap} kB\n");
-                let all = memory_given(&meminfo, Some(&dir.path().join("agent")));
+                let all = memory_given(&meminfo, Some(&dir.path().join("agent")), true);
                 all.iter().map(|supply| supply.available).collect::<Vec<_>>()
             };
             assert_eq!((available(0), available(1)), (vec![400, 2048], vec![430, 3072]));

@@ -194,6 +194,9 @@ pub struct ExitRecord {
     pub lease_over: bool,
     /// The kernel killed one of its processes for lack of memory.
     pub out_of_memory: bool,
+    /// The sandbox had not reached its own memory limit then, so the shortage was outside it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub below_memory_limit: bool,
     /// The exit time in Unix nanoseconds, by this host's clock.
     pub unix_nanos: u64,
 }
@@ -273,6 +276,7 @@ impl ExitRecord {
             expired: false,
             lease_over: false,
             out_of_memory: false,
+            below_memory_limit: false,
             unix_nanos,
         }
     }

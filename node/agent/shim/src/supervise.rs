@@ -18,7 +18,7 @@ use crate::forking::children::{kill_remaining, reap_next};
 use crate::second_stage::{self, FAILED, UNABLE};
 use crate::watch::thawing::{self, Thawing};
 use crate::watch::{Watch, Workload, WorkloadExit, notify_agent, required, this_process};
-use crate::{Outcome, SandboxDir, ShimSpec, StageError, container, kill_marked, seal};
+use crate::{ExitRecord, Outcome, SandboxDir, ShimSpec, StageError, container, kill_marked, seal};
 
 /// Runs the sandbox whose `spec.json` this is, from its start to its end.
 pub(super) fn run(spec_path: &Path) -> Result<(), StageError> {
@@ -43,12 +43,13 @@ pub(super) fn run(spec_path: &Path) -> Result<(), StageError> {
         None => run_process(&dir, &spec, &mut watch)?,
     };
     let out_of_memory = out_of_memory && !watch.has_begun_stop();
+    let below_memory_limit = out_of_memory && !spec.groups.iter().any(Group::has_exhausted_memory_limit);
     for group in &spec.groups {
         // The agent retries when the sandbox is removed, and reports a failure then.
         let _ = group.remove();
     }
     let failed = matches!(outcome, Outcome::Failed(_));
-    dir.write_exit(&watch.exit_record(outcome, out_of_memory))?;
+    dir.write_exit(&ExitRecord { below_memory_limit, ..watch.exit_record(outcome, out_of_memory) })?;
     if failed {
         notify_agent("failed");
     }

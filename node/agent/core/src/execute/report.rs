@@ -19,12 +19,7 @@ const REPORT_DELAY: Duration = Duration::from_millis(50);
 impl Executor {
     /// Reports the current state of changed sandboxes to the leader, and publishes usage to sessions.
     pub(crate) fn flush(&mut self) {
-        let agent_status = AgentStatus {
-            cluster_id: self.state.fence.cluster_id.clone().unwrap_or_default(),
-            term: self.state.fence.term,
-            used: self.state.table.used(),
-            leased: self.state.table.is_leased(),
-        };
+        let agent_status = AgentStatus::new(&self.state);
         self.agent_status.send_if_modified(|known| {
             let changed = *known != agent_status;
             *known = agent_status;

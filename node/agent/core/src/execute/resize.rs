@@ -1,4 +1,4 @@
-//! Changes the limits of a running sandbox.
+//! Changes the limits and the reservation of a running sandbox.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -28,7 +28,7 @@ impl Executor {
             Some(Input::Resized {
                 sandbox_id,
                 generation: spec.generation,
-                size: resized.ok().map(|()| spec.needs()),
+                size: resized.ok().map(|()| spec.size()),
             })
         });
     }

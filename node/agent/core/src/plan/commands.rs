@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use sandkeeper_agent_base::boottime::BootTime;
+use sandkeeper_agent_base::spec::Size;
 use sandkeeper_agent_base::table::{Order, Phase, Sandbox};
 use sandkeeper_failpoints::{Bug, planted};
 
@@ -256,10 +257,13 @@ fn update(state: &State, command: &Command, terms: &Update) -> Vec<Action> {
         order.expire_time = expire_time;
         order.lease = lease;
         order.idle_timeout = idle_timeout;
-        if let Some(limits) = terms.limits.filter(|limits| *limits != order.spec.needs()) {
-            let spec = Arc::make_mut(&mut order.spec);
-            spec.cpu_millis = limits.cpu_millis;
-            spec.memory_bytes = limits.memory_bytes;
+        let mut size = Size { reservation: terms.reservation, ..order.spec.size() };
+        if let Some(limits) = terms.limits {
+            size.cpu_millis = limits.cpu_millis;
+            size.memory_bytes = limits.memory_bytes;
+        }
+        if size != order.spec.size() {
+            Arc::make_mut(&mut order.spec).set_size(size);
         }
     };
     let report = Action::Report { sandbox_id: id.to_owned(), generation };

@@ -22,7 +22,7 @@ use sandkeeper_agent_base::ended::Ended;
 use sandkeeper_agent_base::errors::SpecRefusal;
 use sandkeeper_agent_base::lease::LeaseTerms;
 use sandkeeper_agent_base::ledger::Incarnation;
-use sandkeeper_agent_base::spec::{EgressPlan, SandboxSpec};
+use sandkeeper_agent_base::spec::{EgressPlan, Reservation, SandboxSpec, Size};
 use sandkeeper_agent_base::table::{IdleCount, Order, Sandbox, StartFailure};
 use sandkeeper_agent_runtimes::readiness::ProbeFailure;
 use sandkeeper_proto::v1::{LayerPlan, VolumePlan};
@@ -133,7 +133,7 @@ pub enum Input {
         /// Its generation.
         generation: u64,
         /// The limits that are in force now. `None`: the attempt has failed.
-        size: Option<Capacity>,
+        size: Option<Size>,
     },
     /// A save has failed, and the sandbox is still frozen. A save that succeeds is followed by an exit instead.
     SaveFailed {
@@ -253,6 +253,8 @@ pub struct Update {
     pub egress_plan: Option<EgressPlan>,
     /// `None` keeps its CPU and memory limits.
     pub limits: Option<Capacity>,
+    /// See [`SandboxSpec::reservation`].
+    pub reservation: Option<Reservation>,
 }
 
 /// The command that delivered a volume plan.

@@ -147,7 +147,8 @@ pub(super) fn exited(state: &State, id: &str, exit: &Ended) -> Vec<Action> {
     // The agent was already stopping any other sandbox, so that one must not be resumed.
     let saved_memory = exit.memory_to_resume().filter(|_| sandbox.phase == Phase::Running);
     let phase = Phase::Exited { exit_code, reason, saved_memory };
-    let kill = sandbox.kill.or((exit.out_of_memory && exit_code.is_some()).then_some(Kill::OutOfMemory));
+    let by_kernel = if exit.is_eviction(&sandbox.order.spec) { Kill::Evicted } else { Kill::OutOfMemory };
+    let kill = sandbox.kill.or((exit.out_of_memory && exit_code.is_some()).then_some(by_kernel));
     let exited = Sandbox { expired, kill, lease_over: exit.lease_over, ..sandbox.in_phase(phase) };
     let report = Action::Report { sandbox_id: id.to_owned(), generation: sandbox.generation };
     vec![Action::Put(Box::new(exited)), report]

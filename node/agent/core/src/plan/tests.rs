@@ -432,3 +432,17 @@ script!(
      created c
      terminate c via=1"
 );
+
+#[test]
+fn admission_counts_reservations_and_an_update_changes_them() {
+    let start = "open 1
+        welcome 1 blue
+        create a cpu=1000 reserves=500 via=1
+        create b cpu=1000 reserves=500 via=1
+        created a";
+    for (update, used) in [("", 1_000), ("update a reserves=100 via=1", 600), ("update a via=1", 1_500)] {
+        let plans = run(&format!("{start}\n{update}\ntable"));
+        assert!(plans.contains(&format!("used: slots 2, cpu {used}m")), "{plans}");
+        assert_eq!(plans.contains("resize"), !update.is_empty(), "{plans}");
+    }
+}

@@ -19,12 +19,14 @@ use sandkeeper_agent_activity::Activity;
 use sandkeeper_agent_base::capacity::Capacity;
 use sandkeeper_agent_base::lease::LeaseFlusher;
 use sandkeeper_agent_base::ledger::Incarnation;
+use sandkeeper_agent_base::spec::Overcommit;
 use sandkeeper_agent_images::ImageList;
 use sandkeeper_agent_network::{Networks, Refusals};
+use sandkeeper_agent_runtimes::pressure::{Load, Resource};
 use sandkeeper_agent_runtimes::runtime::Runtime;
 use sandkeeper_agent_settings::AgentConfig;
 use sandkeeper_proto::v1;
-use sandkeeper_vocabulary::capabilities::ACTIVITY;
+use sandkeeper_vocabulary::capabilities::{ACTIVITY, DEVICES};
 use sandkeeper_volumes::Volumes;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
@@ -33,6 +35,7 @@ use tokio_util::sync::CancellationToken;
 
 use self::stream::End;
 use crate::mailbox::Message;
+use crate::plan::State;
 use crate::wire;
 
 /// The initial and maximum reconnect backoff. A restarted node may become leader at once, and cannot start sandboxes
@@ -62,6 +65,20 @@ pub(crate) struct AgentStatus {
     pub(crate) used: Capacity,
     /// Some sandboxes have a lease, which heartbeats extend.
     pub(crate) leased: bool,
+    /// Of what its sandboxes reserve less than their limits.
+    pub(crate) overcommit: Overcommit,
+}
+
+impl AgentStatus {
+    pub(crate) fn new(state: &State) -> Self {
+        Self {
+            cluster_id: state.fence.cluster_id.clone().unwrap_or_default(),
+            term: state.fence.term,
+            used: state.table.used(),
+            leased: state.table.is_leased(),
+            overcommit: state.table.overcommit(),
+        }
+    }
 }
 
 /// What all sessions of one agent share.
@@ -72,12 +89,15 @@ pub(crate) struct Sessions {
     agent_status: watch::Receiver<AgentStatus>,
     /// The names of the resources that the agent is short of.
     pub(crate) pressure: watch::Sender<BTreeSet<&'static str>>,
+    /// The real use of an overcommitted agent.
+    pub(crate) load: watch::Sender<Load>,
     mailbox: mpsc::Sender<Message>,
     connections: Arc<Connections>,
     directory: Directory,
     lease: Option<Arc<LeaseFlusher>>,
     images: Option<watch::Receiver<Arc<ImageList>>>,
     volume_status: Option<watch::Receiver<v1::VolumeStatus>>,
+    devices: Option<watch::Receiver<v1::OfferedDevices>>,
     refusals: Refusals,
     /// Simulated sandboxes have no commands or files.
     runs_tasks: bool,
@@ -113,7 +133,9 @@ impl Sessions {
         capabilities.features.extend(runtime.features());
         capabilities.features.extend(wire::machine_features(config));
         capabilities.features.extend(Activity::new(config, runtime).map(|_| ACTIVITY.to_owned()));
-        // This is the part that all sessions share. `Self::hello` adds the session, the cluster and the term.
+        let devices = runtime.devices();
+        capabilities.features.extend(devices.is_some().then(|| DEVICES.to_owned()));
+        // This is the part that all sessions share. `Self::hello` adds what changes.
         let hello = v1::Hello {
             agent_id: config.agent_id.clone(),
             incarnation: Some(wire::incarnation(incarnation)),
@@ -139,12 +161,14 @@ impl Sessions {
             heartbeat_interval: config.heartbeat_interval,
             agent_status,
             pressure: watch::Sender::default(),
+            load: watch::Sender::default(),
             mailbox,
             connections,
             directory,
             lease: runtime.lease(),
             images: runtime.images().map(|images| images.list()),
             volume_status: volumes.map(Volumes::status),
+            devices,
             refusals: runtime.networks().map(Networks::refusals).unwrap_or_default(),
             runs_tasks: runtime.guards().is_some(),
             last: AtomicU64::new(0),
@@ -168,8 +192,20 @@ impl Sessions {
             session,
             cluster_id: agent_status.cluster_id.clone(),
             term: agent_status.term,
+            devices: self.offered_devices(),
             ..self.hello.clone()
         }
+    }
+
+    /// The resources that keep new work away. Overcommitted memory does so before it is short.
+    fn reported_pressure(&self) -> Vec<String> {
+        let mut names = self.pressure.borrow().clone();
+        names.extend(self.load.borrow().is_memory_full.then(|| Resource::Memory.name()));
+        names.into_iter().map(str::to_owned).collect()
+    }
+
+    fn offered_devices(&self) -> Option<v1::OfferedDevices> {
+        self.devices.as_ref().map(|devices| devices.borrow().clone())
     }
 }
 

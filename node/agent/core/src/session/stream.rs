@@ -75,8 +75,9 @@ pub(super) async fn run(
         Err(error) => return End::NotReached(with_causes(&error)),
     };
     let (outbound, queue) = mpsc::channel(MAX_QUEUED_MESSAGES);
-    let hello = wire::message(Up::Hello(sessions.hello(number)));
-    if outbound.try_send(hello).is_err() {
+    let hello = sessions.hello(number);
+    let reported_devices = hello.devices.clone();
+    if outbound.try_send(wire::message(Up::Hello(hello))).is_err() {
         return End::NotReached("cannot queue the hello".to_owned());
     }
     let mut client = lease.client();
@@ -110,6 +111,7 @@ pub(super) async fn run(
         pace: Duration::ZERO,
         reported_images: String::new(),
         reported_roots: None,
+        reported_devices,
         volume_status: sessions.volume_status.clone(),
         unacknowledged: VecDeque::new(),
         heard: None,
@@ -177,6 +179,7 @@ struct SessionStream<'a> {
     /// The digest of the image list that was last sent to this node.
     reported_images: String,
     reported_roots: Option<v1::TlsRoots>,
+    reported_devices: Option<v1::OfferedDevices>,
     /// Tracks which volume status was last sent to this node.
     volume_status: Option<watch::Receiver<v1::VolumeStatus>>,
     /// The number and send time of each unacknowledged heartbeat.
@@ -193,6 +196,7 @@ impl SessionStream<'_> {
         let mut store_status = self.sessions.volume_status.clone();
         let mut store_works = None;
         let mut pressure = self.sessions.pressure.subscribe();
+        let mut load = self.sessions.load.subscribe();
         loop {
             tokio::select! {
                 () = close.cancelled() => {
@@ -223,6 +227,11 @@ impl SessionStream<'_> {
                         return end;
                     }
                 }
+                Ok(()) = load.changed(), if self.heartbeats > 0 => {
+                    if let Err(end) = self.heartbeat() {
+                        return end;
+                    }
+                }
                 () = self.sessions.refusals.urgent(), if self.heartbeats > 0 => {
                     if let Err(end) = self.heartbeat() {
                         return end;
@@ -248,12 +257,13 @@ impl SessionStream<'_> {
         }
     }
 
-    /// Whether a heartbeat is due at this tick. A node with many agents asks for fewer, but leases are extended at
-    /// every tick.
+    /// Whether a heartbeat is due at this tick. A node with many agents asks for fewer, but leases are extended and
+    /// changed devices are reported at every tick.
     fn is_due(&self) -> bool {
         let since = self.last_heartbeat.until(BootTime::now());
         self.heartbeats == 0
             || self.sessions.agent_status.borrow().leased
+            || self.sessions.offered_devices() != self.reported_devices
             || since + self.sessions.heartbeat_interval / 2 >= self.pace
     }
 
@@ -276,10 +286,12 @@ impl SessionStream<'_> {
             images,
             volumes,
             tls_roots: self.take_unreported_roots(),
-            pressure: self.sessions.pressure.borrow().iter().map(|name| (*name).to_owned()).collect(),
+            pressure: self.sessions.reported_pressure(),
             egress_refusals: batch.refusals,
             dropped_egress_refusals: batch.dropped,
             tunnel_error: self.tunnels.error().unwrap_or_default(),
+            devices: self.take_unreported_devices(),
+            busy: self.sessions.load.borrow().is_busy(),
         };
         self.outbound
             .try_send(wire::message(Up::Heartbeat(heartbeat)))
@@ -294,6 +306,16 @@ impl SessionStream<'_> {
         }
         self.reported_roots = Some(roots.clone());
         Some(roots)
+    }
+
+    /// The offered devices, unless this node already has them.
+    fn take_unreported_devices(&mut self) -> Option<v1::OfferedDevices> {
+        let devices = self.sessions.offered_devices();
+        if devices == self.reported_devices {
+            return None;
+        }
+        self.reported_devices.clone_from(&devices);
+        devices
     }
 
     /// The volume status, unless this node already has it.

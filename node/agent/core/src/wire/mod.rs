@@ -9,7 +9,7 @@ use sandkeeper_agent_base::errors::SpecRefusal;
 use sandkeeper_agent_base::lease::LeaseTerms;
 use sandkeeper_agent_base::ledger::Incarnation;
 use sandkeeper_agent_base::spec::{
-    Check, EgressPlan, ImageMount, NetworkMode, Probe, SandboxSpec, is_usable_id,
+    Check, EgressPlan, ImageMount, NetworkMode, Probe, Reservation, SandboxSpec, is_usable_id,
 };
 use sandkeeper_agent_base::table::Order;
 use sandkeeper_agent_images::ImageName;
@@ -85,6 +85,7 @@ pub(crate) fn command(
                 cpu_millis: limits.cpu_millis().unsigned_abs(),
                 memory_bytes: limits.memory_bytes().unsigned_abs(),
             }),
+            reservation: update.reservation.map(reservation),
         }),
         Wire::InventoryRequest(v1::InventoryRequest {}) => Body::Inventory,
         Wire::SummaryRequest(request) => Body::Summary { named: request.sandbox_ids.into_iter().collect() },
@@ -119,6 +120,14 @@ fn create_body(
     match order(create, now, heard, cluster_id) {
         Ok(order) => Body::Create(order),
         Err(SpecRefusal { reason }) => Body::Unusable { sandbox_id, generation, reason },
+    }
+}
+
+/// A negative amount is invalid, and reserves the limit in full.
+fn reservation(amounts: v1::Resources) -> Reservation {
+    Reservation {
+        cpu_millis: u64::try_from(amounts.cpu_millis()).unwrap_or(u64::MAX),
+        memory_bytes: u64::try_from(amounts.memory_bytes()).unwrap_or(u64::MAX),
     }
 }
 
@@ -166,6 +175,8 @@ fn order(
         spec: Arc::new(SandboxSpec {
             cpu_millis: amount("cpu_millis", resources.cpu_millis)?,
             memory_bytes: amount("memory_bytes", resources.memory_bytes)?,
+            reservation: create.reservation.map(reservation),
+            devices: create.devices,
             ports: create.exposed_ports.into_iter().map(port).collect::<Result<_, _>>()?,
             sandbox_id: create.sandbox_id,
             generation: create.generation,
@@ -283,6 +294,21 @@ mod tests {
             };
             assert!(reason.contains(says), "{reason}");
         }
+    }
+
+    #[test]
+    fn a_reservation_is_reported_with_both_amounts() {
+        let resources = Some(v1::Resources { cpu_millis: Some(1_000), memory_bytes: None });
+        let reservation = Some(v1::Resources { cpu_millis: Some(50), memory_bytes: None });
+        let devices = vec!["nvidia.com/gpu=0".to_owned()];
+        let command = v1::CreateCommand { resources, reservation, devices: devices.clone(), ..create("a") };
+        let spec = order(command, BootTime(0), None, String::new()).unwrap().spec;
+        assert_eq!(spec.devices, devices);
+        assert_eq!(spec.needs(), Capacity { slots: 1, cpu_millis: 50, memory_bytes: 0 });
+        assert_eq!(
+            reports::reserved(&spec),
+            Some(v1::Resources { cpu_millis: Some(50), memory_bytes: Some(0) })
+        );
     }
 
     #[test]

@@ -3,9 +3,8 @@
 use std::time::Duration;
 
 use prost::Message as _;
-use sandkeeper_agent_base::capacity::Capacity;
 use sandkeeper_agent_base::lease::LeaseTerms;
-use sandkeeper_agent_base::spec::{EgressPlan, SandboxSpec};
+use sandkeeper_agent_base::spec::{EgressPlan, SandboxSpec, Size};
 use sandkeeper_agent_base::table::{Kill, Phase, Sandbox, Save};
 use sandkeeper_proto::v1;
 use sandkeeper_transport::address::join_host_port;
@@ -117,7 +116,8 @@ fn describe(fence: &Fence, sandbox: &Sandbox, host: &str) -> v1::SandboxReport {
         memory_lost: matches!(&sandbox.phase, Phase::Failed(failure) if failure.memory_lost),
         saved_memory,
         egress_digest: sandbox.egress.enforced,
-        resources: limits(sandbox.order.spec.needs()),
+        resources: limits(spec.size()),
+        reservation: reserved(spec),
         cause: cause(sandbox).into(),
     }
 }
@@ -142,8 +142,20 @@ fn cause(sandbox: &Sandbox) -> v1::SandboxCause {
     }
 }
 
-fn limits(size: Capacity) -> Option<v1::Resources> {
-    let given = |amount: u64| i64::try_from(amount).ok().filter(|amount| *amount > 0);
+fn given(amount: u64) -> Option<i64> {
+    i64::try_from(amount).ok().filter(|amount| *amount > 0)
+}
+
+/// The reservation as the leader has sent it, with both amounts set.
+pub(super) fn reserved(spec: &SandboxSpec) -> Option<v1::Resources> {
+    let amount = |amount: u64| Some(given(amount).unwrap_or(0));
+    spec.reservation.map(|reserved| v1::Resources {
+        cpu_millis: amount(reserved.cpu_millis),
+        memory_bytes: amount(reserved.memory_bytes),
+    })
+}
+
+fn limits(size: Size) -> Option<v1::Resources> {
     let limits = v1::Resources { cpu_millis: given(size.cpu_millis), memory_bytes: given(size.memory_bytes) };
     (limits != v1::Resources::default()).then_some(limits)
 }
@@ -171,7 +183,7 @@ fn create_command(spec: &SandboxSpec) -> v1::CreateCommand {
         envs: spec.envs.clone(),
         working_dir: spec.working_dir.clone(),
         exposed_ports: spec.ports.iter().map(|port| i32::from(*port)).collect(),
-        resources: Some(limits(spec.needs()).unwrap_or_default()),
+        resources: Some(limits(spec.size()).unwrap_or_default()),
         labels: spec.labels.clone(),
         network: network(spec.network).into(),
         host_ports: spec.published().map(|(port, host_port)| (port.into(), host_port.into())).collect(),

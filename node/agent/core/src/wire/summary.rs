@@ -7,7 +7,7 @@ use sandkeeper_agent_base::table::{Phase, Sandbox, Save};
 use sandkeeper_proto::summary::canonical_bytes;
 use sandkeeper_proto::v1;
 
-use super::reports::{endpoints, generations, in_parts, inventory, lease, message, millis};
+use super::reports::{endpoints, generations, in_parts, inventory, lease, message, millis, reserved};
 use crate::plan::{Fence, Origin, State};
 
 /// The summary of the current table, or its inventory if the reports do not fit into one message.
@@ -68,6 +68,7 @@ fn describe(sandbox: &Sandbox, host: &str) -> v1::SteadySandbox {
         egress_digest: sandbox.egress.enforced,
         cpu_millis: order.spec.cpu_millis,
         memory_bytes: order.spec.memory_bytes,
+        reservation: reserved(&order.spec),
     }
 }
 
@@ -81,7 +82,7 @@ mod tests {
     use sandkeeper_agent_base::capacity::Capacity;
     use sandkeeper_agent_base::lease::LeaseTerms;
     use sandkeeper_agent_base::ledger::Incarnation;
-    use sandkeeper_agent_base::spec::SandboxSpec;
+    use sandkeeper_agent_base::spec::{Reservation, SandboxSpec};
     use sandkeeper_agent_base::table::{Order, Table};
 
     use super::*;
@@ -133,7 +134,7 @@ mod tests {
 
     #[test]
     fn the_digest_covers_every_term_of_a_steady_sandbox() {
-        let changes: [Change; 12] = [
+        let changes: [Change; 13] = [
             |_| {},
             |sandbox| *sandbox = running("c"),
             |sandbox| sandbox.generation = 2,
@@ -155,6 +156,7 @@ mod tests {
             |sandbox| sandbox.egress.enforced = 77,
             |sandbox| Arc::make_mut(&mut sandbox.order.spec).cpu_millis = 100,
             |sandbox| Arc::make_mut(&mut sandbox.order.spec).memory_bytes = 100,
+            |sandbox| Arc::make_mut(&mut sandbox.order.spec).reservation = Some(Reservation::default()),
         ];
         let summaries = changes.map(|change| after(change, &[]));
         assert!(summaries.iter().all(|summary| summary.sandboxes.is_empty()), "{summaries:?}");

@@ -1,8 +1,11 @@
 //! Measures the pressure on an agent, and what each sandbox adds to it. [`Resource`] has the policy.
 
+mod budget;
+mod enclosure;
 mod growth;
 mod kernel_kills;
 mod policy;
+mod victim;
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -13,9 +16,12 @@ use sandkeeper_agent_shim::cgroup::{Group, Hierarchy};
 use sandkeeper_async::blocking;
 use sandkeeper_volumes::disk_space::Space;
 
+pub use self::budget::{Budget, Load};
+pub use self::enclosure::Enclosure;
 pub use self::growth::{Generation, Growth};
 pub use self::kernel_kills::{Culprit, KernelKills};
 pub use self::policy::{Demand, Resource, Shortage};
+pub use self::victim::Victim;
 use crate::runtime::{Footprint, Measurement};
 use crate::supply::{self, Supply};
 
@@ -91,6 +97,27 @@ impl Gauge {
 
     fn group(&self, sandbox: &SandboxSpec) -> Option<Group> {
         self.hierarchy.memory_groups(&sandbox.sandbox_id).pop()
+    }
+
+    /// Measures the memory of running sandboxes. One blocking call reads all control groups, because a shortage is urgent.
+    pub async fn memory_demands(
+        &self,
+        runtime: &dyn Measurement,
+        sandboxes: &[Arc<SandboxSpec>],
+    ) -> Vec<Demand> {
+        let groups: Vec<_> = sandboxes.iter().map(|sandbox| self.group(sandbox)).collect();
+        let read = |group: Option<Group>| supply::memory_and_swap(&group?.path);
+        let amounts: Vec<_> = blocking(move || groups.into_iter().map(read).collect()).await;
+        let mut demands = Vec::new();
+        for (sandbox, used) in sandboxes.iter().zip(amounts) {
+            demands.push(match used {
+                Some(used) => {
+                    Demand { used, reserved: runtime.reserved_memory(sandbox), ..Demand::default() }
+                }
+                None => self.demand(runtime, sandbox, false).await,
+            });
+        }
+        demands
     }
 
     /// Measures a sandbox. Its volumes are its reservation on the disk, and cannot be exceeded, so they are left out.

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use sandkeeper_agent_base::ended::OVERCOMMIT_ADVICE;
 use sandkeeper_volumes::disk_space::{Level, MIB};
 
 use crate::supply::Supply;
@@ -55,6 +56,8 @@ pub(super) struct MemoryCounters {
     pub(super) kills: u64,
     /// How often it has hit a limit that it set itself.
     pub(super) inner_ooms: u64,
+    /// Version 1 does not count those, but shows that it has once reached its own limit.
+    pub(super) may_have_inner_ooms: bool,
     /// Of its whole life, with the page cache.
     pub(super) peak: u64,
     pub(super) used: u64,
@@ -150,7 +153,7 @@ impl Resource {
         let name = self.name();
         let what = match self {
             Self::Memory if reserved == 0 => format!("{size} MiB without a reservation; set --memory"),
-            Self::Memory => format!("{size} MiB with {} MiB reserved; raise --memory", reserved / MIB),
+            Self::Memory => format!("{size} MiB with {} MiB reserved; {OVERCOMMIT_ADVICE}", reserved / MIB),
             Self::Disk => format!("{size} MiB outside volumes"),
             Self::Inodes => format!("{used} inodes outside volumes"),
         };
@@ -159,7 +162,7 @@ impl Resource {
 }
 
 /// The positions of the exited or the running sandboxes that exceed their reservation, the furthest first.
-fn ranked(demands: &[Demand], has_exited: bool) -> Vec<usize> {
+pub(super) fn ranked(demands: &[Demand], has_exited: bool) -> Vec<usize> {
     let excess = |position: &usize| demands[*position].excess();
     let mut positions: Vec<_> =
         (0..demands.len()).filter(|at| demands[*at].has_exited == has_exited && excess(at) > 0).collect();
@@ -179,6 +182,14 @@ pub(super) fn caused_kill(supply: Supply, before: MemoryCounters, now: MemoryCou
         && now.peak > before.peak
         && !Resource::Memory.is_short(supply)
         && now.peak.saturating_sub(now.used) >= supply.available / 2
+}
+
+/// Whether the kernel has killed a process of a sandbox that has exceeded `reserved`, and not for the sandbox's own limit.
+pub(super) fn was_killed_beyond(reserved: u64, before: MemoryCounters, now: MemoryCounters) -> bool {
+    now.kills > before.kills
+        && now.inner_ooms == before.inner_ooms
+        && !now.may_have_inner_ooms
+        && now.peak > reserved
 }
 
 #[cfg(test)]
@@ -282,10 +293,21 @@ mod tests {
     }
 
     #[test]
+    fn a_kill_for_the_agents_shortage_counts_only_beyond_the_reservation() {
+        let before = MemoryCounters::default();
+        let killed = MemoryCounters { kills: 1, peak: 100, ..before };
+        assert!(was_killed_beyond(99, before, killed));
+        assert!(!was_killed_beyond(100, before, killed));
+        assert!(!was_killed_beyond(99, killed, killed), "an old kill");
+        assert!(!was_killed_beyond(99, before, MemoryCounters { inner_ooms: 1, ..killed }));
+        assert!(!was_killed_beyond(99, before, MemoryCounters { may_have_inner_ooms: true, ..killed }));
+    }
+
+    #[test]
     fn a_kill_by_the_kernel_counts_only_against_its_cause() {
         let healthy = supply(1_000, 600);
         let before = MemoryCounters::default();
-        let hog = MemoryCounters { kills: 1, inner_ooms: 0, peak: 610 * MIB, used: 10 * MIB };
+        let hog = MemoryCounters { kills: 1, peak: 610 * MIB, used: 10 * MIB, ..before };
         assert!(caused_kill(healthy, before, hog));
         assert!(!caused_kill(supply(1_000, 20), before, hog));
         assert!(!caused_kill(healthy, before, MemoryCounters { kills: 0, ..hog }));

@@ -10,7 +10,7 @@ mod kept_layers;
 mod liveness;
 pub mod native;
 pub mod oci;
-mod oom_score;
+pub(crate) mod oom_score;
 pub mod qemu;
 mod saved_container;
 mod shim_client;
@@ -177,6 +177,8 @@ pub struct Recovered {
     pub expired: bool,
     /// It was killed because its lease expired.
     pub lease_over: bool,
+    /// See [`Ended::is_eviction`].
+    pub evicted: bool,
 }
 
 impl Recovered {
@@ -185,7 +187,8 @@ impl Recovered {
         let exit_code = ended.exit_code;
         let reason = ended.status_reason(&order.spec);
         let phase = Phase::Exited { exit_code, reason, saved_memory: ended.memory_to_resume() };
-        Self { order, phase, expired: ended.expired, lease_over: ended.lease_over }
+        let evicted = ended.is_eviction(&order.spec);
+        Self { order, phase, expired: ended.expired, lease_over: ended.lease_over, evicted }
     }
 }
 

@@ -6,10 +6,13 @@
 //!
 //! When a sandbox reaches its own limit, the kernel counts shares of that limit. Tasks must then rank far above the
 //! workload, and that above the supervisor. This takes most of the range, so a limit counts only up to [`MAX_SHARE`].
+//!
+//! Where memory is overcommitted, the reservations matter more. All processes of such a sandbox get the score of
+//! [`within_reservation`], so the sum of one that exceeds the reservation is above all that do not.
 
 use std::sync::LazyLock;
 
-use sandkeeper_agent_base::spec::SandboxSpec;
+use sandkeeper_agent_base::spec::{Overcommit, SandboxSpec};
 use sandkeeper_agent_shim::cgroup::Hierarchy;
 
 use crate::supply;
@@ -33,12 +36,26 @@ pub(super) fn of_workload(sandbox: &SandboxSpec, hierarchy: &Hierarchy) -> i32 {
         return MAX;
     }
     let supplies = supply::memory(hierarchy.enclosing_memory_group().as_deref());
-    with_limit(sandbox.memory_bytes, supplies.iter().map(|one| one.total).min().unwrap_or(u64::MAX))
+    let total = supplies.iter().map(|one| one.total).min().unwrap_or(u64::MAX);
+    if sandbox.overcommit() == Overcommit::Memory {
+        return within_reservation(sandbox.needs().memory_bytes, total);
+    }
+    with_limit(sandbox.memory_bytes, total)
+}
+
+/// `bytes` in thousandths of `total`.
+fn share(bytes: u64, total: u64) -> i32 {
+    bytes.saturating_mul(1_000).div_ceil(total.max(1)).min(1_000) as i32
 }
 
 fn with_limit(limit: u64, total: u64) -> i32 {
-    let share = limit.saturating_mul(1_000).div_ceil(total.max(1)).min(1_000) as i32;
-    (*SUPERVISOR + MAX - 1 - TASK_DISTANCE - share.min(MAX_SHARE)).min(MAX)
+    (*SUPERVISOR + MAX - 1 - TASK_DISTANCE - share(limit, total).min(MAX_SHARE)).min(MAX)
+}
+
+/// The highest score with which a process that uses at most `reserved` has a sum below 1000. It stays above that of any
+/// workload that reserves its limit.
+pub(crate) fn within_reservation(reserved: u64, total: u64) -> i32 {
+    (MAX - 1 - share(reserved, total)).max(*SUPERVISOR + MAX - TASK_DISTANCE).min(MAX)
 }
 
 /// The score of commands, build steps and cases beside a workload with this score.
@@ -46,6 +63,8 @@ pub(super) fn of_tasks(workload: i32) -> i32 {
     match workload - *SUPERVISOR {
         // Release 0.2.0 or earlier has started the container.
         ..=0 => MAX,
+        // The workload has no limit, or is overcommitted.
+        above if above >= MAX - TASK_DISTANCE => workload,
         above => (above + TASK_DISTANCE).clamp(workload.min(MAX), MAX),
     }
 }
@@ -59,6 +78,14 @@ mod tests {
         assert_eq!(of_tasks(MAX), MAX);
         for share in 1..=MAX {
             assert!(of_tasks(with_limit(share as u64, 1_000)) + share.min(MAX_SHARE) < MAX, "{share}");
+        }
+    }
+
+    #[test]
+    fn a_process_beyond_its_reservation_ranks_above_any_within_one() {
+        let sum = |reserved: i32, used: i32| of_tasks(within_reservation(reserved as u64, 1_000)) + used;
+        for reserved in 1..TASK_DISTANCE - *SUPERVISOR {
+            assert!(sum(reserved, reserved) < sum(10, 11), "{reserved}");
         }
     }
 

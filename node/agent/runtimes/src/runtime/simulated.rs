@@ -16,7 +16,9 @@ use sandkeeper_agent_base::errors::SpecRefusal;
 use sandkeeper_agent_base::spec::{SandboxSpec, SavedMemory};
 use sandkeeper_agent_base::table::Order;
 use sandkeeper_agent_settings::{SimulatedConfig, VolumesConfig};
-use sandkeeper_vocabulary::capabilities::{MACHINE_PREFIX, RESIZE, SAVE_MEMORY};
+use sandkeeper_vocabulary::capabilities::{
+    ENFORCED_RESERVATIONS, MACHINE_PREFIX, RESERVATIONS, RESIZE, SAVE_MEMORY,
+};
 use tokio::sync::mpsc;
 
 use super::exec::ExecError;
@@ -85,7 +87,9 @@ impl Simulated {
 
 impl Resources for Simulated {
     fn features(&self) -> Vec<String> {
-        vec![RESIZE.to_owned(), SAVE_MEMORY.to_owned(), machine_feature()]
+        // Its sandboxes use nothing, so each has what it reserves.
+        let features = [RESIZE, SAVE_MEMORY, RESERVATIONS, ENFORCED_RESERVATIONS];
+        features.into_iter().map(str::to_owned).chain([machine_feature()]).collect()
     }
 
     fn runs_workloads(&self) -> bool {

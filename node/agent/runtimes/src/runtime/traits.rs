@@ -22,9 +22,10 @@ use sandkeeper_agent_network::{Connection, Networks};
 use sandkeeper_agent_shim::cgroup::Hierarchy;
 use sandkeeper_builder::Log;
 use sandkeeper_proto::v1::{
-    BuildResult, BuildTask, JobResult, JobTask, LayerCommitTask, SandboxStats, TaskResult,
+    BuildResult, BuildTask, JobResult, JobTask, LayerCommitTask, OfferedDevices, SandboxStats, TaskResult,
 };
 use tokio::net::TcpStream;
+use tokio::sync::watch;
 
 use super::exec::{Exec, ExecError, ExecSpec, FilesTask};
 use super::shim_client::{Guards, Swept};
@@ -52,6 +53,11 @@ pub trait Resources: Send + Sync + 'static {
     /// The host directories that it offers. Those that were missing at its start are left out.
     fn host_dirs(&self) -> Vec<HostDir> {
         Vec::new()
+    }
+
+    /// The devices that it offers, as they change. `None`: this runtime cannot give a sandbox devices.
+    fn devices(&self) -> Option<watch::Receiver<OfferedDevices>> {
+        None
     }
 
     /// Whether its sandboxes have workloads. If not, every readiness probe succeeds without an attempt.
@@ -118,7 +124,8 @@ pub trait Lifecycle: Resources {
         None
     }
 
-    /// Gives a running sandbox the CPU and memory limits of this spec. The leader asks only an agent that declares it.
+    /// Gives a running sandbox the limits and the reservation of this spec. The leader changes the limits only on an agent
+    /// that declares it.
     async fn resize(&self, _sandbox: &SandboxSpec) -> Result<(), RuntimeFault> {
         Ok(())
     }
@@ -298,7 +305,7 @@ pub trait Measurement: Resources {
 
     /// The memory of this host that a sandbox is entitled to.
     fn reserved_memory(&self, sandbox: &SandboxSpec) -> u64 {
-        sandbox.memory_bytes
+        sandbox.needs().memory_bytes
     }
 
     /// The disk space that a sandbox is entitled to outside volumes: the limit of its build.

@@ -2,6 +2,7 @@
 
 mod delegation;
 pub(crate) mod tree;
+pub mod weight;
 
 use std::fs;
 use std::io::{self, Write as _};
@@ -13,7 +14,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use procfs::ProcessCGroup;
 use procfs::process::{MountInfo, Process};
-use sandkeeper_agent_base::spec::SandboxSpec;
+use sandkeeper_agent_base::spec::{Overcommit, SandboxSpec};
 use serde::{Deserialize, Serialize};
 
 use self::tree::{OpenGroup, ignore_missing, walk};
@@ -162,11 +163,13 @@ impl Hierarchy {
             Self::Unavailable(_) => Vec::new(),
             Self::V2(parent) => {
                 let mut settings = vec![set("pids.max", processes.to_string())];
+                settings.push(set(weight::WEIGHT, weight::weight(spec).to_string()));
                 if spec.cpu_millis > 0 {
                     settings.push(set("cpu.max", format!("{quota_micros} {period_micros}")));
                 }
                 if spec.memory_bytes > 0 {
                     settings.push(set("memory.max", spec.memory_bytes.to_string()));
+                    settings.push(set("memory.low", spec.needs().memory_bytes.to_string()));
                     if parent.join(SWAP).exists() {
                         settings.push(set(SWAP, "0".to_owned()));
                     }
@@ -181,7 +184,10 @@ impl Hierarchy {
                         Controller::Cpu if spec.cpu_millis > 0 => vec![
                             set("cpu.cfs_period_us", period_micros.to_string()),
                             set("cpu.cfs_quota_us", quota_micros.to_string()),
+                            set(weight::SHARES, weight::shares(spec).to_string()),
                         ],
+                        // Outside a group, each of its threads would have the weight of a whole CPU.
+                        Controller::Cpu => vec![set(weight::SHARES, weight::shares(spec).to_string())],
                         Controller::Memory if spec.memory_bytes > 0 => {
                             let bytes = spec.memory_bytes.to_string();
                             let mut settings = vec![set("memory.limit_in_bytes", bytes.clone())];
@@ -194,7 +200,9 @@ impl Hierarchy {
                         // The group measures the memory of a job, and of any sandbox under pressure.
                         Controller::Memory => Vec::new(),
                         Controller::Freezer => vec![set(FREEZER_STATE, THAWED.to_owned())],
-                        Controller::Cpu | Controller::Cpuacct => return None,
+                        // The agent measures how busy its overcommitted sandboxes keep it.
+                        Controller::Cpuacct if spec.overcommit() != Overcommit::None => Vec::new(),
+                        Controller::Cpuacct => return None,
                     };
                     Some(Group { path: parent.join(&spec.sandbox_id), settings })
                 })
@@ -222,15 +230,19 @@ impl Hierarchy {
 
     /// The groups that count a sandbox's out-of-memory kills, when another program creates them.
     pub fn memory_groups(&self, sandbox_id: &str) -> Vec<Group> {
-        let parents: Vec<&PathBuf> = match self {
-            Self::Unavailable(_) => Vec::new(),
-            Self::V2(parent) => vec![parent],
+        let parent = self.parent(Controller::Memory);
+        parent.map(|parent| Group::without_limits(parent.join(sandbox_id))).into_iter().collect()
+    }
+
+    /// The agent's own group under a controller. Those of its sandboxes are its children.
+    pub fn parent(&self, controller: Controller) -> Option<&Path> {
+        match self {
+            Self::Unavailable(_) => None,
+            Self::V2(parent) => Some(parent),
             Self::V1(parents) => {
-                let of_memory = parents.iter().filter(|(controller, _)| *controller == Controller::Memory);
-                of_memory.map(|(_, parent)| parent).collect()
+                parents.iter().find(|(known, _)| *known == controller).map(|(_, parent)| parent.as_path())
             }
-        };
-        parents.iter().map(|parent| Group::without_limits(parent.join(sandbox_id))).collect()
+        }
     }
 
     /// The memory groups of a sandbox and of this process in it, whichever program created them.
@@ -311,11 +323,7 @@ impl Hierarchy {
 
     /// Whether it can limit memory.
     pub fn limits_memory(&self) -> bool {
-        match self {
-            Self::V2(_) => true,
-            Self::V1(parents) => parents.iter().any(|(controller, _)| *controller == Controller::Memory),
-            Self::Unavailable(_) => false,
-        }
+        self.parent(Controller::Memory).is_some()
     }
 }
 
@@ -451,6 +459,19 @@ impl Group {
         OOM_COUNTERS.iter().find_map(count).unwrap_or(0)
     }
 
+    /// Whether its own memory limit, or one below it, may have caused a kill. Version 1 shows only that it was reached.
+    pub fn has_exhausted_memory_limit(&self) -> bool {
+        /// The charge that fails may be that of a huge page.
+        const HUGE_PAGE: u64 = 2 << 20;
+        let read = |name: &str| fs::read_to_string(self.path.join(name)).ok();
+        if let Some(events) = read("memory.events") {
+            return events.lines().all(|line| line != "oom 0");
+        }
+        let number = |name: &str| read(name)?.trim().parse::<u64>().ok();
+        let amounts = number("memory.max_usage_in_bytes").zip(number("memory.limit_in_bytes"));
+        amounts.is_some_and(|(peak, limit)| peak + HUGE_PAGE >= limit)
+    }
+
     /// The processes in it and in its nested groups.
     pub fn members(&self) -> io::Result<Vec<Pid>> {
         let mut members = Vec::new();
@@ -491,6 +512,8 @@ fn processes(path: &Path) -> io::Result<Vec<Pid>> {
 
 #[cfg(test)]
 mod tests {
+    use sandkeeper_agent_base::spec::Reservation;
+
     use super::*;
 
     fn spec(cpu_millis: u64, memory_bytes: u64) -> SandboxSpec {
@@ -502,8 +525,36 @@ mod tests {
         let groups = Hierarchy::V2(PathBuf::from("/c")).groups(&spec(1_500, 0), 7);
         assert_eq!(groups.len(), 1);
         let settings: Vec<_> = groups[0].settings.iter().map(|(k, v)| format!("{k}={v}")).collect();
-        assert_eq!(settings, ["pids.max=7", "cpu.max=150000 100000"]);
+        assert_eq!(settings, ["pids.max=7", "cpu.weight=150", "cpu.max=150000 100000"]);
         assert_eq!(groups[0].path, Path::new("/c/a"));
+    }
+
+    #[test]
+    fn version_2_protects_the_reservation_and_enforces_the_limits() {
+        let reservation = Some(Reservation { cpu_millis: 50, memory_bytes: 100 });
+        let overcommitted = SandboxSpec { reservation, ..spec(1_000, 400) };
+        let groups = Hierarchy::V2(PathBuf::from("/c")).groups(&overcommitted, 7);
+        let settings: Vec<_> = groups[0].settings.iter().map(|(k, v)| format!("{k}={v}")).collect();
+        assert_eq!(
+            settings[1..],
+            ["cpu.weight=5", "cpu.max=100000 100000", "memory.max=400", "memory.low=100"]
+        );
+    }
+
+    #[test]
+    fn an_exhausted_memory_limit_is_read_from_either_version() {
+        let dir = tempfile::tempdir().unwrap();
+        let group = Group::without_limits(dir.path().to_owned());
+        for (name, text, expected) in [
+            ("memory.limit_in_bytes", "100000000\n", false),
+            ("memory.max_usage_in_bytes", "50000000\n", false),
+            ("memory.max_usage_in_bytes", "99000000\n", true),
+            ("memory.events", "max 7\noom 0\noom_kill 1\n", false),
+            ("memory.events", "max 7\noom 1\noom_kill 1\n", true),
+        ] {
+            fs::write(dir.path().join(name), text).unwrap();
+            assert_eq!(group.has_exhausted_memory_limit(), expected, "{name}: {text}");
+        }
     }
 
     #[test]
@@ -511,7 +562,7 @@ mod tests {
         let parents = CONTROLLERS.map(|(controller, name)| (controller, Path::new("/c").join(name)));
         let hierarchy = Hierarchy::V1(parents.to_vec());
         let paths = |spec| hierarchy.groups(&spec, 7).into_iter().map(|group| group.path).collect::<Vec<_>>();
-        assert_eq!(paths(spec(0, 0)), [Path::new("/c/memory/a"), Path::new("/c/pids/a")]);
+        assert_eq!(paths(spec(0, 0)), paths(spec(1, 1)));
         assert_eq!(
             paths(spec(1, 1)),
             [Path::new("/c/cpu/a"), Path::new("/c/memory/a"), Path::new("/c/pids/a")]

@@ -20,6 +20,7 @@ use nix::sys::signalfd::SignalFd;
 use nix::unistd::{Pid, dup2_stderr, dup2_stdout, sethostname, setsid};
 use rustix::process::WaitOptions;
 use sandkeeper_agent_base::netns;
+use sandkeeper_agent_base::spec::Overcommit;
 use sandkeeper_supervisor::{PAUSE, ends_pause};
 
 use crate::cgroup::{Group, join_groups};
@@ -84,8 +85,9 @@ fn start(
     if spec.argv == [PAUSE] {
         return pause(status);
     }
-    if memory_bytes == 0 && spec.runtime() == "process" {
-        // The kernel must kill it before any sandbox that has a limit, as every virtual machine does.
+    let may_exceed_reservation = memory_bytes == 0 || spec.sandbox.overcommit() == Overcommit::Memory;
+    if may_exceed_reservation && spec.runtime() == "process" {
+        // The kernel must kill it before any sandbox that reserves its limit, as every virtual machine does.
         let _ = std::fs::write("/proc/self/oom_score_adj", "1000");
     }
     let mut workload = Command::new(&program);

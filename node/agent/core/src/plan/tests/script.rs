@@ -110,6 +110,8 @@ impl Script {
         let lease =
             line.number("lease").map(|revision| LeaseTerms { length: Duration::from_secs(5), revision });
         let idle_timeout = line.number("idle").map(Duration::from_secs);
+        let reservation =
+            line.number("reserves").map(|cpu_millis| Reservation { cpu_millis, memory_bytes: 0 });
         let body = match line.words[0] {
             "create" => Body::Create(Order {
                 expire_time: None,
@@ -118,6 +120,7 @@ impl Script {
                     generation,
                     cpu_millis: line.number("cpu").unwrap_or(0),
                     memory_bytes: line.number("memory").unwrap_or(0),
+                    reservation,
                     ports: line.number("port").map(|port| port as u16).into_iter().collect(),
                     cluster_id: self.state.fence.cluster_id.clone().unwrap_or_default(),
                     start_timeout: line.number("within").map(Duration::from_nanos),
@@ -155,6 +158,7 @@ impl Script {
                 let (sandbox_id, frozen) = (line.word(1), line.words.contains(&"frozen"));
                 Body::Update(Update {
                     limits: None,
+                    reservation,
                     egress_plan: None,
                     sandbox_id,
                     generation,

@@ -10,6 +10,7 @@
 mod leftovers;
 mod recover;
 mod remove;
+mod resize;
 mod virtual_machine;
 
 use std::collections::HashSet;
@@ -25,15 +26,17 @@ use sandkeeper_agent_base::ended::Ended;
 use sandkeeper_agent_base::files::FileFault;
 use sandkeeper_agent_base::logs::Clock;
 use sandkeeper_agent_settings::{AgentConfig, RuntimeConfig, credential_paths};
-use sandkeeper_agent_shim::cgroup::Hierarchy;
+use sandkeeper_agent_shim::cgroup::{Controller, Hierarchy};
 use sandkeeper_agent_shim::enter::Host;
 use sandkeeper_agent_shim::{self as shim, ShimSpec};
 use sandkeeper_async::blocking;
+use sandkeeper_vocabulary::capabilities::{ENFORCED_RESERVATIONS, RESERVATIONS};
 use tokio::process::Command;
 use tokio::sync::mpsc;
 
 pub(super) use self::recover::{label, recover};
 pub(super) use self::remove::remove;
+pub(super) use self::resize::resize;
 pub(super) use self::virtual_machine::vm_record;
 use super::exec::ExecError;
 use super::shim_client::{self, GuardError, Guarded, Guards, Start, Traces};
@@ -129,6 +132,12 @@ impl Shims {
             sealing.guards.unless_released(Arc::clone(&sealing.layers).keep_sealing()).await;
         });
         shims
+    }
+
+    /// The features that depend on the control groups.
+    pub(super) fn features(&self) -> impl Iterator<Item = String> {
+        let enforces = self.hierarchy.limits_memory() && self.hierarchy.parent(Controller::Cpu).is_some();
+        [RESERVATIONS].into_iter().chain(enforces.then_some(ENFORCED_RESERVATIONS)).map(str::to_owned)
     }
 
     /// Records that a sandbox is a container, until it is removed.

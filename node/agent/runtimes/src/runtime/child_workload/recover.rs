@@ -147,7 +147,7 @@ async fn recover_one(
     let receiver = pipe::Receiver::from_file(file).map_err(FileFault::of("watch", &path))?;
     let handle = GuardHandle::new(id.to_owned(), shims.guards.dir(id), process, instructions);
     shim_client::resume(shims, handle, receiver).await;
-    Ok(Some(Recovered { order, phase: Phase::Running, expired: false, lease_over: false }))
+    Ok(Some(Recovered { order, phase: Phase::Running, expired: false, lease_over: false, evicted: false }))
 }
 
 /// How a sandbox ended without an agent.
@@ -163,7 +163,7 @@ impl Dead {
             Self::Ended(ended) => Recovered::exited(order, &ended),
             Self::Ending => {
                 let phase = Phase::Ending { failure: Some("vanished: the shim was killed".to_owned()) };
-                Recovered { order, phase, expired: false, lease_over: false }
+                Recovered { order, phase, expired: false, lease_over: false, evicted: false }
             }
         }
     }

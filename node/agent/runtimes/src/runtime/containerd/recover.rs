@@ -132,7 +132,7 @@ async fn recover_one(
         // The watcher retries, logs the error, and reports the exit after the release.
         shim_client::watch_orphan(shared, &id, instructions);
     }
-    Ok(Some(Recovered { order, phase: Phase::Running, expired: false, lease_over: false }))
+    Ok(Some(Recovered { order, phase: Phase::Running, expired: false, lease_over: false, evicted: false }))
 }
 
 async fn containers(shared: &Shared) -> Result<Vec<Container>, ContainerdFault> {

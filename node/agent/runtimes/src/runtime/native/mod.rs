@@ -24,8 +24,10 @@ use sandkeeper_agent_settings::{AgentConfig, OciConfig, ProcessConfig};
 use sandkeeper_agent_shim::cgroup::Hierarchy;
 use sandkeeper_async::blocking;
 use sandkeeper_builder::Log;
-use sandkeeper_proto::v1::{BuildResult, BuildTask, LayerCommitTask, SandboxStats, TaskResult};
-use tokio::sync::mpsc;
+use sandkeeper_proto::v1::{
+    BuildResult, BuildTask, LayerCommitTask, OfferedDevices, SandboxStats, TaskResult,
+};
+use tokio::sync::{mpsc, watch};
 
 use super::child_workload::{self, Shims};
 use super::exec::{Exec, ExecError, FilesTask};
@@ -92,11 +94,16 @@ impl NativeRuntime {
 
 impl Resources for NativeRuntime {
     fn features(&self) -> Vec<String> {
-        self.containers.as_ref().map(|containers| containers.features()).unwrap_or_default()
+        let of_containers = self.containers.iter().flat_map(|containers| containers.features());
+        of_containers.chain(self.shims.features()).collect()
     }
 
     fn host_dirs(&self) -> Vec<HostDir> {
         self.containers.as_ref().map(|containers| containers.host_dirs()).unwrap_or_default()
+    }
+
+    fn devices(&self) -> Option<watch::Receiver<OfferedDevices>> {
+        self.containers.as_ref()?.devices()
     }
 
     fn guards(&self) -> Option<&Guards> {
@@ -166,8 +173,7 @@ impl Lifecycle for NativeRuntime {
     }
 
     async fn resize(&self, sandbox: &SandboxSpec) -> Result<(), RuntimeFault> {
-        let Some(containers) = &self.containers else { return Ok(()) };
-        containers.resize(sandbox).await
+        child_workload::resize(&self.shims, sandbox, sandbox.memory_bytes).await
     }
 
     async fn adopt(&self, sandbox_id: &str, cluster_id: &str) -> Result<(), RuntimeFault> {

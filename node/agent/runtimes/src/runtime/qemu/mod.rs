@@ -185,7 +185,8 @@ fn admit(spec: &SandboxSpec) -> Result<(), SpecRefusal> {
 impl Resources for QemuRuntime {
     fn features(&self) -> Vec<String> {
         let accelerator = self.host.booted.machine.accelerator().name().to_owned();
-        [accelerator].into_iter().chain(self.host.restored.iter().map(|kind| kind.feature.clone())).collect()
+        let restored = self.host.restored.iter().map(|kind| kind.feature.clone());
+        [accelerator].into_iter().chain(restored).chain(self.shims.features()).collect()
     }
 
     fn guards(&self) -> Option<&Guards> {
@@ -230,6 +231,10 @@ impl Lifecycle for QemuRuntime {
         let Shims { volumes, waiting, .. } = &*self.shims;
         let download = images::waits_for(volumes, waiting, &self.images, sandbox_id);
         download.or_else(|| waiting.step(sandbox_id).map(str::to_owned))
+    }
+
+    async fn resize(&self, sandbox: &SandboxSpec) -> Result<(), RuntimeFault> {
+        child_workload::resize(&self.shims, sandbox, guest::host_memory_bytes(sandbox)).await
     }
 
     async fn adopt(&self, sandbox_id: &str, cluster_id: &str) -> Result<(), RuntimeFault> {

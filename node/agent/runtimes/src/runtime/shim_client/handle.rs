@@ -331,7 +331,7 @@ pub fn describe(record: &ExitRecord) -> Ended {
         Outcome::Failed(reason) => (None, reason.clone()),
     };
     // The kernel may have killed one process long ago, while the workload went on.
-    let ExitRecord { expired, lease_over, .. } = *record;
+    let ExitRecord { expired, lease_over, below_memory_limit, .. } = *record;
     let out_of_memory = record.out_of_memory && exit_code == Some(KILLED) && !expired && !lease_over;
     let reason = if expired {
         format!("expired: {how}")
@@ -342,7 +342,7 @@ pub fn describe(record: &ExitRecord) -> Ended {
     } else {
         how
     };
-    Ended { exit_code, reason, expired, lease_over, out_of_memory, saved_memory: None }
+    Ended { exit_code, reason, expired, lease_over, out_of_memory, below_memory_limit, saved_memory: None }
 }
 
 #[cfg(test)]
