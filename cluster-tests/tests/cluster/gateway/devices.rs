@@ -78,7 +78,10 @@ fn rest_and_jobs_give_devices_only_with_the_grant() {
         assert_eq!(readable_gpus(&granted, "train").await, "nvidia0\nnvidia1\n");
         assert_denied(&plain.post("/v1/sandboxes/train/fork", &json!({"name": "copy"})).await);
 
-        let names = json!(["nvidia.com/gpu=0", "nvidia.com/gpu=1"]);
+        let names = json!([
+            "nvidia.com/gpu=GPU-5c89852c-d268-c3f3-1b07-005d5ae1dc3f",
+            "nvidia.com/gpu=GPU-f3b1a2c4-77e0-4d1b-9a55-0c6e8d2b7a10",
+        ]);
         let sandbox = granted.get("/v1/sandboxes/train").await.json(200);
         assert_eq!(sandbox["options"]["devices"], options["devices"]);
         assert_eq!(sandbox["assigned_devices"], names);

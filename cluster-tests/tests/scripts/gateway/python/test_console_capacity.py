@@ -8,6 +8,8 @@ from playwright.sync_api import expect
 
 pytest_plugins = ["console_harness"]
 
+FIRST_GPU = "nvidia.com/gpu=GPU-5c89852c-d268-c3f3-1b07-005d5ae1dc3f"
+
 
 @pytest.fixture(scope="module")
 def admin():
@@ -31,10 +33,10 @@ def test_the_overview_counts_reservations_and_leads_to_a_holder(page, admin):
     for name, text in {
         "CPUs": "1 · reserves 0.05",
         "Memory": "96 MiB · reserves 64 MiB",
-        "Assigned devices": "nvidia.com/gpu=0",
+        "Assigned devices": FIRST_GPU,
     }.items():
         expect(page.locator(f'[data-key="{name}"] dd')).to_have_text(text)
-    expect(page.get_by_text("on a0 with nvidia.com/gpu=0")).to_be_visible()
+    expect(page.get_by_text(f"on a0 with {FIRST_GPU}")).to_be_visible()
 
 
 def test_a_namespace_shows_its_ratios_and_counts_limits(page, admin):
