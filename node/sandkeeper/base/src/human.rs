@@ -91,6 +91,15 @@ pub fn delta(nanos: i64) -> String {
 
 /// Thousandths of a CPU as CPUs: `0.5`, `2`.
 pub fn cpu(millis: u64) -> String {
+    thousandths(millis)
+}
+
+/// An overcommit ratio in thousandths: `1.5`, `20`.
+pub fn ratio(millis: u32) -> String {
+    thousandths(millis.into())
+}
+
+fn thousandths(millis: u64) -> String {
     let text = format!("{}.{:03}", millis / 1000, millis % 1000);
     text.trim_end_matches('0').trim_end_matches('.').to_owned()
 }
@@ -106,6 +115,14 @@ pub fn bytes(bytes: u64) -> String {
     } else {
         format!("{value:.1}{}", UNITS[unit])
     }
+}
+
+/// The amounts that are set and not 0: `0.05 CPU, 512MiB`.
+pub fn resources(resources: v1::Resources) -> String {
+    let positive = |amount: Option<i64>| u64::try_from(amount?).ok().filter(|amount| *amount > 0);
+    let cpus = positive(resources.cpu_millis).map(|millis| format!("{} CPU", cpu(millis)));
+    let memory = positive(resources.memory_bytes).map(bytes);
+    cpus.into_iter().chain(memory).collect::<Vec<_>>().join(", ")
 }
 
 /// The phase without its API prefix. A sandbox that exited on its own is FAILED in the API, and is shown with its exit

@@ -22,6 +22,8 @@ use crate::suggest;
 
 /// The smallest plausible amount of memory or disk space that is written as a number of bytes.
 const SMALLEST_BARE_SIZE: u64 = 1 << 20;
+/// The overcommit ratios that the API accepts, in thousandths.
+const RATIOS: RangeInclusive<u32> = 1000..=1_000_000;
 
 /// Thousandths of a CPU, as `500m`, `0.5` or `2`.
 pub fn cpu(text: &str) -> Result<u64, ParseError> {
@@ -31,13 +33,57 @@ pub fn cpu(text: &str) -> Result<u64, ParseError> {
     if let Some(millis) = text.strip_suffix('m') {
         return digits(millis).ok_or_else(wrong);
     }
-    let (whole, part) = text.split_once('.').unwrap_or((text, "0"));
-    if part.len() > 3 {
+    if text.split_once('.').is_some_and(|(_, part)| part.len() > 3) {
         return Err(format!("`{text}` is more precise than 1m, the smallest amount of CPU").into());
     }
-    let part = digits(part).map(|value| value * 10_u64.pow(3 - part.len() as u32)).ok_or_else(wrong)?;
-    let whole = digits(whole).and_then(|whole| whole.checked_mul(1000)).ok_or_else(wrong)?;
-    whole.checked_add(part).ok_or_else(wrong)
+    thousandths(text).ok_or_else(wrong)
+}
+
+/// An overcommit ratio in thousandths, as `20` or `1.5`.
+pub fn ratio(text: &str) -> Result<u32, ParseError> {
+    let millis = thousandths(text).and_then(|millis| u32::try_from(millis).ok());
+    millis.filter(|millis| RATIOS.contains(millis)).ok_or_else(|| {
+        "a ratio must be from 1 to 1000, with at most 3 decimals; with 4, a sandbox reserves a quarter of its limit".into()
+    })
+}
+
+/// A number with at most three decimals, multiplied by 1000.
+fn thousandths(text: &str) -> Option<u64> {
+    let (whole, part) = text.split_once('.').unwrap_or((text, "0"));
+    let missing_digits = 3_u32.checked_sub(u32::try_from(part.len()).ok()?)?;
+    digits(whole)?.checked_mul(1000)?.checked_add(digits(part)? * 10_u64.pow(missing_digits))
+}
+
+/// A request for devices, as `KIND[=N]`. The cluster checks the kind.
+pub fn device(text: &str) -> Result<String, ParseError> {
+    const KINDS: &str = "name a kind that an agent offers with --device-kind, such as nvidia.com/gpu";
+    if text.starts_with('/') {
+        return Err(
+            format!("`{text}` is a path, but the cluster chooses the agent and the device; {KINDS}").into()
+        );
+    }
+    let (kind, count) = text.split_once('=').unwrap_or((text, "1"));
+    if kind.is_empty() {
+        return Err(format!("the kind is missing; {KINDS}").into());
+    }
+    device_count(count)?;
+    Ok(text.to_owned())
+}
+
+/// A number of GPUs. Returns the request for these devices.
+pub fn gpus(text: &str) -> Result<String, ParseError> {
+    Ok(format!("gpu={}", device_count(text)?))
+}
+
+/// Docker takes `all`, an index or a name in this place.
+fn device_count(text: &str) -> Result<u64, ParseError> {
+    digits(text).filter(|count| *count > 0).ok_or_else(|| {
+        format!(
+            "`{text}` is not a count of at least 1; the cluster chooses the devices, so give their number, and not \
+             `all`, an index or a name"
+        )
+        .into()
+    })
 }
 
 /// A number of bytes, as `4096`, `64MiB` or `1G`.

@@ -104,10 +104,11 @@ fn host_access(me: &v1::WhoAmIResponse) -> Option<&'static str> {
     } else if me.role() == v1::Role::Admin {
         Some("the role `admin` allows every call")
     } else {
-        // A sandbox with nesting is still isolated.
+        // A sandbox with nesting or devices is still isolated.
+        let isolated = [v1::Grant::Nesting, v1::Grant::Devices].map(i32::from);
         me.grants
             .iter()
-            .any(|grant| *grant != i32::from(v1::Grant::Nesting))
+            .any(|grant| !isolated.contains(grant))
             .then_some("the token has a grant for an agent's host")
     }
 }

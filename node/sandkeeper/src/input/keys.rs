@@ -19,16 +19,21 @@ type Alias = (&'static str, &'static str, Option<Convert>);
 
 /// What a viewer gets in place of a header's value.
 const HIDDEN_VALUE: &str = "***";
+/// The one key that adds to a list which another key may set too, as its flag does.
+pub const GPUS: &str = "gpus";
 
 const CREATE_ALIASES: &[Alias] = &[
     ("agent_label", "agent_selector", None),
     ("agent_labels", "agent_selector", None),
     ("cpu", "resources.cpu_millis", Some(cpu)),
+    ("device", "options.devices", Some(devices)),
+    ("devices", "options.devices", Some(devices)),
     ("egress_allow", "egress.allow", Some(destinations)),
     ("egress_deny", "options.egress_deny", Some(destinations)),
     ("egress_header", "options.egress_headers", Some(headers)),
     ("egress_headers", "options.egress_headers", Some(headers)),
     ("env", "envs", None),
+    (GPUS, "options.devices", Some(gpus)),
     ("grace", "termination_grace", None),
     ("home_from", "home.from_snapshot", None),
     ("home_size", "home.size_bytes", Some(volume_size)),
@@ -63,6 +68,7 @@ const CREATE_ALIASES: &[Alias] = &[
 const RESOURCES_ALIASES: &[Alias] =
     &[("cpu", "cpu_millis", Some(cpu)), ("memory", "memory_bytes", Some(size))];
 const OPTIONS_ALIASES: &[Alias] = &[
+    ("devices", "devices", Some(devices)),
     ("egress_deny", "egress_deny", Some(destinations)),
     ("egress_headers", "egress_headers", Some(headers)),
 ];
@@ -206,6 +212,15 @@ fn headers(node: &Node) -> Result<Node, Error> {
 fn mounts(node: &Node) -> Result<Node, Error> {
     let mounts = items(node).iter().map(|item| Ok(text(item, item.text()?)));
     Ok(Node { line: node.line, value: Value::List(mounts.collect::<Result<_, Error>>()?) })
+}
+
+fn devices(node: &Node) -> Result<Node, Error> {
+    let devices = items(node).iter().map(|item| Ok(text(item, &item.parse(parse::device)?)));
+    Ok(Node { line: node.line, value: Value::List(devices.collect::<Result<_, Error>>()?) })
+}
+
+fn gpus(node: &Node) -> Result<Node, Error> {
+    devices(&text(node, &node.parse(parse::gpus)?))
 }
 
 /// `true` allows no network, and `false` sets nothing.

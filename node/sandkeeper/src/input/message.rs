@@ -86,7 +86,9 @@ impl Filler {
                 })
             }
             _ if field.is_list() => {
-                self.claim(name, key)?;
+                if &*key.text != keys::GPUS {
+                    self.claim(name, key)?;
+                }
                 items(&field, node)?.iter().enumerate().try_for_each(|(index, item)| {
                     push(message, &field, item).map_err(|error| error.within(&format!("[{index}]")))
                 })

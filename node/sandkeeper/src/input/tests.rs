@@ -184,6 +184,37 @@ fn a_printed_sandbox_is_read_as_its_specification() {
 }
 
 #[test]
+fn gpus_and_devices_fill_one_list() {
+    let devices = |text: &str| one(text).options.unwrap().devices;
+    assert_eq!(devices("devices: a.test/fpga"), ["a.test/fpga"]);
+    assert_eq!(devices("{devices: [a.test/fpga=2], gpus: 1}"), ["a.test/fpga=2", "gpu=1"]);
+    assert_eq!(devices("{gpus: 1, options: {devices: [a.test/fpga]}}"), ["gpu=1", "a.test/fpga"]);
+    for (text, expected) in [
+        ("gpus: all", "`all` is not a count"),
+        ("devices: ['/dev/kvm:/dev/kvm']", "is a path"),
+        ("options: {devices: [nvidia.com/gpu=all]}", "`all` is not a count"),
+        ("{device: gpu, devices: [gpu]}", "already sets options.devices"),
+    ] {
+        assert!(error(text).contains(expected), "{}", error(text));
+    }
+}
+
+#[test]
+fn a_printed_sandbox_keeps_its_request_for_devices_but_not_its_allocation() {
+    let expected = one("{name: web, cpu: 1, gpus: 2}");
+    let sandbox = v1::Sandbox {
+        sandbox_id: "abc".into(),
+        name: "web".into(),
+        resources: expected.resources,
+        options: expected.options.clone(),
+        reservation: Some(v1::Resources { cpu_millis: Some(50), memory_bytes: None }),
+        assigned_devices: vec!["nvidia.com/gpu=0".into(), "nvidia.com/gpu=1".into()],
+        ..Default::default()
+    };
+    assert_eq!(one(&to_yaml(&Shown::new(&sandbox).unwrap()).unwrap()), expected);
+}
+
+#[test]
 fn input_beyond_a_limit_is_rejected_with_the_name_of_the_limit() {
     let aliases = format!("command: [&s {}{}]", "x".repeat(100_000), ", *s".repeat(1000));
     assert!(error(&aliases).contains("alias expansion limit of 32 MiB"));

@@ -12,6 +12,37 @@ fn cpu_in_thousandths_and_in_cpus() {
 }
 
 #[test]
+fn a_ratio_is_from_1_to_1000() {
+    for (text, millis) in [("1", 1000), ("1.5", 1500), ("1.001", 1001), ("20", 20_000), ("1000", 1_000_000)] {
+        assert_eq!(ratio(text), Ok(millis), "{text}");
+        assert_eq!(human::ratio(millis), text);
+    }
+    for text in ["", "0", "0.999", "1000.001", "1.0001", "-2", "2x", "2000m", "4294969", "unlimited"] {
+        assert!(ratio(text).unwrap_err().to_string().contains("from 1 to 1000"), "{text}");
+    }
+}
+
+#[test]
+fn devices_are_requested_by_kind_and_count() {
+    for text in ["gpu", "nvidia.com/gpu", "nvidia.com/gpu=2"] {
+        assert_eq!(device(text).as_deref(), Ok(text));
+    }
+    assert_eq!(gpus("2").as_deref(), Ok("gpu=2"));
+    for (result, expected) in [
+        (device("/dev/kvm:/dev/kvm"), "is a path"),
+        (device("=2"), "kind is missing"),
+        (device("nvidia.com/gpu=all"), "`all` is not a count"),
+        (device("nvidia.com/gpu=0"), "`0` is not a count"),
+        (device("nvidia.com/gpu="), "is not a count"),
+        (gpus("all"), "`all` is not a count"),
+        (gpus("device=0,1"), "is not a count"),
+    ] {
+        let error = result.unwrap_err().to_string();
+        assert!(error.contains(expected), "{error}");
+    }
+}
+
+#[test]
 fn memory_in_binary_and_decimal_units() {
     for (text, value) in [
         ("0", 0),

@@ -156,6 +156,7 @@ impl SshArgs {
             cpu_millis: self.ssh_signup_cpu,
             memory_bytes: self.ssh_signup_memory,
             storage_bytes: self.ssh_signup_storage,
+            devices: None,
         });
         let host_key = self.ssh_host_key_file.as_deref().map(read_host_key).transpose();
         config.host_key = host_key.map_err(|problem| origins.error("ssh_host_key_file", problem))?;

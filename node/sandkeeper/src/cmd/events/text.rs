@@ -147,7 +147,17 @@ fn describe_sandbox_event(event: &v1::Event, before: PhaseTimes) -> Option<Strin
         EventType::SandboxLeaseConfirmed => format!("{agent} confirmed it under its new lease"),
         _ => return None,
     };
-    Some(text)
+    Some(text + &allocation(event))
+}
+
+/// What an event that makes or changes an allocation reserves, if that is less than the limits, and its devices.
+fn allocation(event: &v1::Event) -> String {
+    let reservation = event.reservation.map(|amounts| format!(", reserving {}", human::resources(amounts)));
+    let devices = match event.assigned_devices.as_slice() {
+        [] => String::new(),
+        names => format!(", with devices {}", names.join(", ")),
+    };
+    reservation.unwrap_or_default() + &devices
 }
 
 fn created(event: &v1::Event) -> String {
@@ -216,6 +226,22 @@ fn describe_other_event(event: &v1::Event) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_allocation_names_its_reservation_and_its_devices() {
+        let event = v1::Event {
+            r#type: EventType::SandboxAllocated.into(),
+            agent_id: "a1".into(),
+            generation: 1,
+            reservation: Some(v1::Resources { cpu_millis: Some(50), memory_bytes: Some(0) }),
+            assigned_devices: vec!["a.test/gpu=0".into()],
+            ..Default::default()
+        };
+        assert_eq!(
+            EventDescriber::default().describe(&event),
+            "generation 1 assigned to a1, reserving 0.05 CPU, with devices a.test/gpu=0"
+        );
+    }
 
     #[test]
     fn lifecycle_events_are_described() {

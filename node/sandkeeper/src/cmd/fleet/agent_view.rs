@@ -4,7 +4,9 @@ use sandkeeper_cli_base::{human, output};
 use sandkeeper_client::v1;
 use sandkeeper_vocabulary::capabilities::MACHINE_PREFIX;
 
-/// READY or LOST, followed by the cordon, drain, recovery, store and pressure flags that apply.
+const BUSY: &str = "its real use of CPU or memory is high, so placement prefers other agents";
+
+/// READY or LOST, followed by the cordon, drain, recovery, store, pressure and load flags that apply.
 fn status(agent: &v1::Agent) -> String {
     let status = agent.status().as_str_name().trim_start_matches("AGENT_STATUS_");
     let is_occupied = agent.allocated.is_some_and(|allocated| allocated.slots > 0)
@@ -20,13 +22,20 @@ fn status(agent: &v1::Agent) -> String {
     let store = if agent.store_error.is_empty() { "" } else { ",NO-STORE" };
     let mut flags = vec![format!("{status}{cordoned}{paused}{store}")];
     flags.extend(agent.pressure.iter().map(|resource| format!("{}-PRESSURE", resource.to_uppercase())));
+    flags.extend(agent.busy.then(|| "BUSY".to_owned()));
     flags.join(",")
+}
+
+/// Whether the agent has declared this feature.
+pub(in crate::cmd) fn has_feature(agent: &v1::Agent, name: &str) -> bool {
+    agent.capabilities.iter().flat_map(|declared| &declared.features).any(|feature| feature == name)
 }
 
 /// A table of agents with their allocated and total capacity.
 pub fn rows(agents: &[v1::Agent]) -> String {
     let with_disk = agents.iter().any(|agent| agent.total.is_some_and(|total| total.disk_bytes > 0));
     let with_hardening = agents.iter().any(|agent| agent.lacks_hardening);
+    let with_devices = agents.iter().any(|agent| !agent.devices.is_empty());
     let row = |agent: &v1::Agent| {
         let total = agent.total.unwrap_or_default();
         let used = agent.allocated.unwrap_or_default();
@@ -45,12 +54,14 @@ pub fn rows(agents: &[v1::Agent]) -> String {
         );
         row.extend([human::pairs(&agent.labels), agent.version.clone()]);
         row.extend(with_hardening.then(|| if agent.lacks_hardening { "no" } else { "yes" }.to_owned()));
+        row.extend(with_devices.then(|| count_devices(&agent.devices)));
         row
     };
     let mut header = vec!["AGENT", "STATUS", "POOL", "RUNTIME", "SLOTS", "CPU", "MEMORY"];
     header.extend(with_disk.then_some("DISK"));
     header.extend(["LABELS", "VERSION"]);
     header.extend(with_hardening.then_some("HARDENED"));
+    header.extend(with_devices.then_some("DEVICES"));
     output::table(&header, agents.iter().map(row))
 }
 
@@ -68,8 +79,7 @@ pub fn details(agent: &v1::Agent) -> String {
     };
     let incarnation = agent.incarnation.clone().unwrap_or_default();
     let capabilities = agent.capabilities.clone().unwrap_or_default();
-    let is_declared = |name: &str| capabilities.features.iter().any(|feature| feature == name);
-    let accelerator = match (is_declared("kvm"), is_declared("tcg")) {
+    let accelerator = match (has_feature(agent, "kvm"), has_feature(agent, "tcg")) {
         (true, _) => "KVM",
         (_, true) => "TCG (emulated; the agent's log says why KVM is not used)",
         _ => "",
@@ -87,6 +97,7 @@ pub fn details(agent: &v1::Agent) -> String {
         ("lost since", if agent.lost_since == 0 { String::new() } else { human::moment(agent.lost_since) }),
         ("drain", agent.drain.as_ref().map_or_else(String::new, describe_drain)),
         ("hardened", if agent.lacks_hardening { "no, although the cluster is" } else { "" }.to_owned()),
+        ("busy", if agent.busy { BUSY } else { "" }.to_owned()),
         ("store error", agent.store_error.clone()),
         ("tunnel error", agent.tunnel_error.clone()),
         ("pool", agent.pool.clone()),
@@ -97,6 +108,8 @@ pub fn details(agent: &v1::Agent) -> String {
         ("capabilities", features.join(", ")),
         ("runtime classes", capabilities.runtime_classes.join(", ")),
         ("host directories", agent.host_dirs.iter().map(describe_host_dir).collect::<Vec<_>>().join(", ")),
+        ("devices", agent.devices.iter().map(describe_device).collect::<Vec<_>>().join("\n")),
+        ("device errors", agent.device_errors.join("\n")),
         ("host", agent.host.clone()),
         ("total", capacity(agent.total)),
         ("allocated", capacity(agent.allocated)),
@@ -113,6 +126,25 @@ pub fn details(agent: &v1::Agent) -> String {
         ("revision", agent.revision.to_string()),
     ];
     output::fields(rows.into_iter().filter(|(_, value)| !value.is_empty() && value != human::NONE))
+}
+
+/// `HELD/OFFERED`.
+fn count_devices(devices: &[v1::Device]) -> String {
+    if devices.is_empty() {
+        return human::NONE.to_owned();
+    }
+    let held = devices.iter().filter(|device| !device.sandbox_id.is_empty()).count();
+    let offered = devices.iter().filter(|device| !device.missing).count();
+    format!("{held}/{offered}")
+}
+
+fn describe_device(device: &v1::Device) -> String {
+    let v1::Device { name, sandbox_id, sandbox, missing } = device;
+    let missing = if *missing { "missing, " } else { "" };
+    match (sandbox_id.as_str(), sandbox.as_str()) {
+        ("", _) => format!("{name} ({missing}free)"),
+        (holder, "") | (_, holder) => format!("{name} ({missing}held by {holder})"),
+    }
 }
 
 fn describe_host_dir(dir: &v1::HostDir) -> String {
@@ -139,6 +171,42 @@ mod tests {
         let drain = |terminate| describe_drain(&v1::Drain { since: 1, deadline: 2, terminate });
         assert!(drain(true).contains("remaining sandboxes are stopped at 1970"));
         assert!(drain(false).contains("waiting until 1970"));
+    }
+
+    #[test]
+    fn an_agent_shows_its_devices_with_their_holders() {
+        let device = |index: u8, holder: &str, missing| v1::Device {
+            name: format!("a.test/gpu={index}"),
+            sandbox_id: holder.replace('/', "-"),
+            sandbox: holder.into(),
+            missing,
+        };
+        let agent = v1::Agent {
+            status: v1::AgentStatus::Ready.into(),
+            devices: vec![
+                device(0, "", false),
+                device(1, "ml/a", false),
+                device(2, "ml/b", true),
+                device(3, "", false),
+            ],
+            device_errors: vec!["/etc/cdi/b.yaml is damaged".into()],
+            busy: true,
+            ..Default::default()
+        };
+        let shown = details(&agent);
+        for part in [
+            "READY,BUSY",
+            BUSY,
+            "a.test/gpu=0 (free)\n",
+            "a.test/gpu=1 (held by ml/a)\n",
+            "a.test/gpu=2 (missing, held by ml/b)\n",
+            "device errors   /etc/cdi/b.yaml is damaged\n",
+        ] {
+            assert!(shown.contains(part), "{shown}");
+        }
+        let table = rows(&[agent, v1::Agent::default()]);
+        let last_column: Vec<_> = table.lines().filter_map(|line| line.split_whitespace().last()).collect();
+        assert_eq!(last_column, ["DEVICES", "2/3", "-"]);
     }
 
     #[test]

@@ -26,7 +26,7 @@ enum AgentsCommand {
         after_help = "Examples:\n  sandkeeper agents list\n  sandkeeper agents list -o json | jq -r .agents[].agent_id"
     )]
     List,
-    /// Show an agent's details
+    /// Show an agent's details, including its devices and the sandboxes that hold them
     #[command(after_help = "Examples:\n  sandkeeper agents get agent-1")]
     Get {
         /// Agent ID

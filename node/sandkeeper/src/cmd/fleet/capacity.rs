@@ -8,6 +8,7 @@ use sandkeeper_cli_base::error::{CliError, UNAVAILABLE};
 use sandkeeper_cli_base::human;
 use sandkeeper_cli_base::output::{self, note};
 use sandkeeper_client::{Client, v1};
+use sandkeeper_vocabulary::capabilities::RESERVATIONS;
 use serde::Serialize;
 use tokio::time::sleep;
 
@@ -22,6 +23,9 @@ const ROUNDS: usize = 10;
 const ROUND_PAUSE: Duration = Duration::from_millis(50);
 
 /// Show total, allocated and free capacity
+///
+/// Allocated CPU and memory are the sums of the sandboxes' reservations. A reservation equals the limit, unless a quota
+/// has an overcommit ratio. If an agent has devices, the column DEVICES shows how many are held and how many it offers.
 ///
 /// With --every-node, the command queries each control node separately and prints the responses side by side with
 /// their digests, so you can check that the nodes agree. The exit code is 1 if two nodes differ or no majority
@@ -65,12 +69,16 @@ pub fn summary(response: &v1::GetCapacityResponse) -> String {
     if response.more_agents > 0 {
         agents = format!("{agents}\nand {} more: sandkeeper agents list", response.more_agents);
     }
-    let digests = output::fields([
+    let counted =
+        response.agents.iter().any(|agent| agent_view::has_feature(agent, RESERVATIONS)).then(|| {
+            ("counted", "reservations, which are below the limits if a quota overcommits".to_owned())
+        });
+    let digests = output::fields(counted.into_iter().chain([
         ("sandboxes", format!("{} ({} waiting for capacity)", response.sandboxes, response.pending)),
         ("revision", response.revision.to_string()),
         ("history digest", response.history_digest.clone()),
         ("state digest", response.state_digest.clone()),
-    ]);
+    ]));
     format!("{totals}\n\n{agents}\n\n{digests}")
 }
 
@@ -190,6 +198,18 @@ mod tests {
     fn silent(name: &str) -> NodeResponse<v1::GetCapacityResponse> {
         let result = Err(nodes::NodeError("no control node could serve the request".to_owned()));
         NodeResponse { server: format!("{name}:7600"), name: name.into(), result }
+    }
+
+    #[test]
+    fn the_summary_says_when_it_counts_reservations() {
+        let summary_with = |feature: &str| {
+            let capabilities =
+                Some(v1::Capabilities { features: vec![feature.into()], ..Default::default() });
+            let agents = vec![v1::Agent { capabilities, ..Default::default() }];
+            summary(&v1::GetCapacityResponse { agents, ..Default::default() })
+        };
+        assert!(summary_with(RESERVATIONS).contains("\ncounted          reservations,"));
+        assert!(!summary_with("images").contains("reservations"));
     }
 
     #[test]

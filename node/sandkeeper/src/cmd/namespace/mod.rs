@@ -2,5 +2,6 @@
 
 pub mod list;
 pub mod quota;
+pub(super) mod ratios;
 pub mod usage;
 mod view;

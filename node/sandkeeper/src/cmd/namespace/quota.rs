@@ -13,6 +13,7 @@ use sandkeeper_vocabulary::fields::if_set;
 use super::view;
 
 const RULES: &str = "Rules for each sandbox";
+const OVERCOMMIT: &str = "Overcommit";
 const SDKS: &str = "Defaults for E2B's SDKs";
 
 /// Set, show and delete the quotas of namespaces
@@ -31,9 +32,15 @@ enum QuotaCommand {
     /// Each limit also accepts `unlimited`, which removes it. So does `none` for the rules for each sandbox. Limits that
     /// you do not name keep their values, and a namespace's first quota begins as a copy of the default quota. A limit
     /// below the current usage terminates nothing, but rejects requests for more. The rules apply to new sandboxes.
+    ///
+    /// With an overcommit ratio, a sandbox reserves only its limit divided by that ratio, so more sandboxes fit on an
+    /// agent that has enough slots. A new ratio applies when a sandbox is next placed, resized or claimed. The totals of
+    /// a quota still count limits. Jobs, builds and the memory of virtual machines always reserve in full.
     #[command(after_help = "Examples:\n  \
         sandkeeper quota set -n builds --sandboxes 100 --cpu 32 --memory 64GiB --storage 1TiB\n  \
         sandkeeper quota set --default --sandboxes 20 --default-memory 512MiB --max-memory 4GiB --max-ttl 24h\n  \
+        sandkeeper quota set -n agents --cpu-overcommit 20 --memory-overcommit 4\n  \
+        sandkeeper quota set -n ml --devices 8\n  \
         sandkeeper quota set -n agents --template-warm-min 2 --public-traffic\n  \
         sandkeeper quota set -n builds --cpu unlimited --runtime-class none")]
     Set {
@@ -98,6 +105,15 @@ struct Limits {
     /// Maximum total size of volumes and volume snapshots
     #[arg(long, value_name = "SIZE", value_parser = limit(parse::size))]
     storage: Option<Limit>,
+    /// Maximum number of devices, of all kinds together, of the sandboxes that are not stopped or failed
+    #[arg(long, value_name = "N", value_parser = limit(parse::number))]
+    devices: Option<Limit>,
+    /// A sandbox reserves its CPU limit divided by this ratio, from 1 to 1000; `none` removes it [default: 1]
+    #[arg(long, value_name = "RATIO", value_parser = ratio, help_heading = OVERCOMMIT)]
+    cpu_overcommit: Option<Ratio>,
+    /// A sandbox reserves its memory limit divided by this ratio, and may be evicted while it uses more [default: 1]
+    #[arg(long, value_name = "RATIO", value_parser = ratio, help_heading = OVERCOMMIT)]
+    memory_overcommit: Option<Ratio>,
     /// CPU limit of a sandbox that sets none [default: --max-cpu]
     #[arg(long, value_name = "CPUS", value_parser = rule(parse::cpu), help_heading = RULES)]
     default_cpu: Option<Limit>,
@@ -161,6 +177,17 @@ enum Limit {
 
 fn limit(amount: fn(&str) -> Result<u64, ParseError>) -> impl Fn(&str) -> Result<Limit, ParseError> + Clone {
     move |text| if text == "unlimited" { Ok(Limit::Unlimited) } else { amount(text).map(Limit::AtMost) }
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Ratio {
+    Removed,
+    Thousandths(u32),
+}
+
+/// A ratio does not accept `unlimited`, because its removal has the opposite effect.
+fn ratio(text: &str) -> Result<Ratio, ParseError> {
+    if text == "none" { Ok(Ratio::Removed) } else { parse::ratio(text).map(Ratio::Thousandths) }
 }
 
 /// A total does not accept `none`, which could also mean 0 there.
@@ -262,6 +289,7 @@ fn request(limits: &Limits, namespace: String) -> v1::SetQuotaRequest {
         cpu_millis: field("cpu_millis", limits.cpu),
         memory_bytes: field("memory_bytes", limits.memory),
         storage_bytes: field("storage_bytes", limits.storage),
+        devices: field("devices", limits.devices),
     };
     let mut amounts = |group: &str, [cpu, memory, disk, ttl]: [Option<Limit>; 4]| {
         if_set(v1::SandboxAmounts {
@@ -290,6 +318,13 @@ fn request(limits: &Limits, namespace: String) -> v1::SetQuotaRequest {
         save_memory: limits.template_save_memory,
         runtime_class: class("templates.runtime_class", limits.template_runtime_class.as_deref()),
     });
+    let mut thousandths = |name: &str, ratio: Option<Ratio>| match ratio? {
+        Ratio::Thousandths(millis) => Some(millis),
+        Ratio::Removed => {
+            unset.push(name.to_owned());
+            None
+        }
+    };
     let stop_on_expiry = limits.on_expiry.map(|action| action == OnExpiry::Stop);
     let rules = if_set(v1::SandboxRules {
         defaults,
@@ -299,6 +334,8 @@ fn request(limits: &Limits, namespace: String) -> v1::SetQuotaRequest {
         max_build_disk_bytes,
         templates,
         public_traffic: limits.public_traffic,
+        cpu_overcommit_millis: thousandths("cpu_overcommit_millis", limits.cpu_overcommit),
+        memory_overcommit_millis: thousandths("memory_overcommit_millis", limits.memory_overcommit),
     });
     let default_quota = namespace.is_empty();
     v1::SetQuotaRequest { namespace, limits: Some(totals), unset, rules, default_quota, delete: false }
@@ -334,6 +371,21 @@ mod tests {
             "--max-cpu 0",
             "--max-ttl 1.5s",
         ] {
+            assert_eq!(set(bad), None, "{bad}");
+        }
+    }
+
+    #[test]
+    fn ratios_and_devices_are_set_or_removed() {
+        let request = set("--cpu-overcommit 1.5 --memory-overcommit none --devices 0").unwrap();
+        let rules = v1::SandboxRules { cpu_overcommit_millis: Some(1500), ..Default::default() };
+        assert_eq!(request.rules, Some(rules));
+        assert_eq!(request.limits.unwrap().devices, Some(0));
+        assert_eq!(request.unset, ["memory_overcommit_millis"]);
+        let request = set("--cpu-overcommit none --memory-overcommit 4 --devices unlimited").unwrap();
+        assert_eq!(request.rules.unwrap().memory_overcommit_millis, Some(4000));
+        assert_eq!(request.unset, ["devices", "cpu_overcommit_millis"]);
+        for bad in ["--cpu-overcommit 0.5", "--memory-overcommit unlimited", "--devices none"] {
             assert_eq!(set(bad), None, "{bad}");
         }
     }

@@ -37,6 +37,7 @@ use crate::cmd::volume::transfers;
     sandkeeper create dev --home --volume data:/data:ro -- :pause\n  \
     sandkeeper create bot --secret-env API_KEY --secret-env-file bot.env -- /srv/bot\n  \
     sandkeeper create coder --image python:3 --egress-allow pypi.org,files.pythonhosted.org -- :pause\n  \
+    sandkeeper create trainer --image pytorch/pytorch --gpus 2 -- :pause\n  \
     sandkeeper create late --wait-for-capacity --capacity-timeout 10m -- sleep 60\n  \
     sandkeeper create --batch fleet.yaml --request-id release-17\n  \
     printf '{\"name\": \"job-%d\", \"command\": [\"/srv/judge\"]}\\n' 1 2 3 | sandkeeper create --stream -")]
@@ -228,7 +229,7 @@ mod tests {
             idle-timeout=5m idle-action=stop on-expiry=suspend paused-retention=1h resume-ttl=2m auto-resume \
             public-port=81 preview-host=localhost preview-origin=https://app.example.com egress-deny=A.test,10.0.0.1 egress-intercept \
             egress-header=a.test=Accept:a,${secret:B} always-pull no-activity keep-files nesting show-limits save-memory idle-cpu=0.1 \
-            mount-image=data:1:/mnt mount-host=data/sub:/work:ro";
+            mount-image=data:1:/mnt mount-host=data/sub:/work:ro device=example.com/fpga=2 gpus=1";
         let mut covered = vec!["batch", "stream", "secret-env-file", "env-from", "require-fit"];
         for probe in [
             "ready-tcp=80 no-egress",
@@ -290,6 +291,12 @@ mod tests {
         let request = parsed(&["web", "--disk", "2GiB", "--volume", "a:/a", "--volume", "b:/b:ro"]);
         assert_eq!((request.home, request.disk), (None, owned(2 << 30, "")));
         assert_eq!(request.volumes.iter().map(|mount| mount.read_only).collect::<Vec<_>>(), [false, true]);
+    }
+
+    #[test]
+    fn gpus_are_added_to_the_other_devices() {
+        let request = parsed(&["web", "--gpus", "2", "--device", "a.test/fpga", "--device", "b.test/nic=3"]);
+        assert_eq!(request.options.unwrap().devices, ["a.test/fpga", "b.test/nic=3", "gpu=2"]);
     }
 
     #[test]

@@ -76,6 +76,8 @@ fn details(sandbox: &v1::Sandbox, volumes: &[v1::Volume]) -> String {
             "restarts",
             if sandbox.restart_count == 0 { String::new() } else { sandbox.restart_count.to_string() },
         ),
+        ("reservation", sandbox.reservation.map_or_else(String::new, human::resources)),
+        ("assigned devices", sandbox.assigned_devices.join(", ")),
         ("endpoints", sandbox.endpoints.join(", ")),
         ("template", origin),
     ];
@@ -119,11 +121,12 @@ pub(in crate::cmd) fn specification(
         let action = if idle.action() == v1::IdleAction::Stop { "stop" } else { "suspend" };
         format!("{action} after {}", time(idle.timeout))
     };
-    // The egress options have rows of their own.
+    // The egress options and the devices have rows of their own.
     let mut options = sandbox.options.as_deref().cloned().unwrap_or_default();
     let deny = take(&mut options.egress_deny);
     let headers = take(&mut options.egress_headers);
     let intercepts = take(&mut options.egress_intercept);
+    let devices = take(&mut options.devices);
     vec![
         ("image", sandbox.image.clone()),
         ("image digest", sandbox.image_digest.clone()),
@@ -149,6 +152,7 @@ pub(in crate::cmd) fn specification(
         ("volumes", sandbox.volumes.iter().map(|one| mount(one, volumes)).collect::<Vec<_>>().join("\n")),
         ("cpu", amount(resources.cpu_millis, human::cpu)),
         ("memory", amount(resources.memory_bytes, human::bytes)),
+        ("devices", devices.join(", ")),
         ("pool", sandbox.pool_ref.clone()),
         ("labels", human::pairs(&sandbox.labels)),
         ("agent labels", human::pairs(&sandbox.agent_selector)),
@@ -248,6 +252,26 @@ mod tests {
         assert_eq!(mount(&data, &[volume]), "data at /data (read-only, 0B of 1GiB used, pinned to a1)");
         let disk = v1::VolumeMount { volume: "web.disk".into(), ..Default::default() };
         assert_eq!(mount(&disk, &[]), "web.disk as the writable layer");
+    }
+
+    #[test]
+    fn the_allocation_is_shown_beside_the_request() {
+        let options = v1::SandboxOptions { devices: vec!["gpu=2".into()], ..Default::default() };
+        let sandbox = v1::Sandbox {
+            options: Some(Box::new(options)),
+            reservation: Some(v1::Resources { cpu_millis: Some(50), memory_bytes: Some(512 << 20) }),
+            assigned_devices: vec!["a.test/gpu=0".into(), "a.test/gpu=1".into()],
+            ..Default::default()
+        };
+        let shown = details(&sandbox, &[]);
+        for row in [
+            "\nreservation        0.05 CPU, 512MiB\n",
+            "\nassigned devices   a.test/gpu=0, a.test/gpu=1\n",
+            "\ndevices            gpu=2\n",
+        ] {
+            assert!(shown.contains(row), "{shown}");
+        }
+        assert!(!shown.contains("options"), "{shown}");
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! The flags for a sandbox's network, privileges, startup and shutdown.
+//! The flags for a sandbox's network, privileges, devices, startup and shutdown.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -9,7 +9,7 @@ use sandkeeper_cli_base::error::CliError;
 use sandkeeper_cli_base::parse::{self, IdleAction};
 use sandkeeper_client::v1::{self, probe::Check};
 
-/// The network, privilege, readiness, grace period, idle and expiry flags.
+/// The network, privilege, device, readiness, grace period, idle and expiry flags.
 #[derive(Args, Debug)]
 #[group(id = "life", multiple = true)]
 pub struct LifecycleArgs {
@@ -46,6 +46,15 @@ pub struct LifecycleArgs {
     /// Mount a directory that an agent offers with --host-dir at this path; needs an image; repeatable
     #[arg(long = "mount-host", value_name = "NAME[/SUBDIR]:/PATH[:ro]")]
     mount_hosts: Vec<String>,
+    /// Give the container N devices of this kind for itself, such as nvidia.com/gpu=2; repeatable
+    ///
+    /// N is a count, not an index, and defaults to 1. The cluster chooses the devices among those that agents offer with
+    /// --device-kind. This needs an image, and the grant `devices`.
+    #[arg(long = "device", value_name = "KIND[=N]", value_parser = parse::device)]
+    devices: Vec<String>,
+    /// Number of GPUs, of any one vendor, that the container gets for itself; short for --device gpu=N
+    #[arg(long, value_name = "N", value_parser = parse::gpus)]
+    gpus: Option<String>,
     /// Mount the root file system read-only (containers only)
     #[arg(long = "read-only")]
     read_only: bool,
@@ -173,6 +182,7 @@ impl LifecycleArgs {
             mount_hosts: self.mount_hosts.clone(),
             no_activity: self.no_activity,
             keep_files: self.keep_files,
+            devices: self.devices.into_iter().chain(self.gpus).collect(),
         };
         request.options = (options != v1::SandboxOptions::default()).then(|| Box::new(options));
         Ok(())

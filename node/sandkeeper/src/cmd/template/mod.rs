@@ -104,8 +104,8 @@ enum TemplateCommand {
     Unshare(ShareArgs),
     /// Change a template's specification or the size of its warm pool
     ///
-    /// Only what you give changes. Variables, secrets and labels are added to the existing ones; ports, the command and
-    /// each list of egress rules replace them. A new specification replaces the warm instances. The command waits for
+    /// Only what you give changes. Variables, secrets and labels are added to the existing ones; ports, devices, the command
+    /// and each list of egress rules replace them. A new specification replaces the warm instances. The command waits for
     /// the new ones for up to --deadline (default: 2m), and creates claim the old ones meanwhile. Sandboxes that were
     /// created from the template do not change.
     #[command(after_help = "Examples:\n  sandkeeper template update python --warm-min 10 --warm-max 50\n  \

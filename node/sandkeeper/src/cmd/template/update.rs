@@ -219,6 +219,18 @@ mod tests {
     }
 
     #[test]
+    fn devices_are_kept_replaced_or_removed() {
+        let changed = |unset: &[&str], given: &str| {
+            let template = v1::Template { spec: Some(spec("gpus: 1")), ..Default::default() };
+            let unset = unset.iter().map(ToString::to_string).collect();
+            Changes { unset, given: spec(given), ..Default::default() }.apply(template).unwrap().0
+        };
+        assert_eq!(changed(&[], "nesting: true"), spec("gpus: 1, nesting: true"));
+        assert_eq!(changed(&[], "device: a.test/fpga"), spec("device: a.test/fpga"));
+        assert_eq!(changed(&["devices"], ""), spec(""));
+    }
+
+    #[test]
     fn unset_takes_the_keys_of_a_sandbox_file() {
         let unset = |keys: &str| {
             updated(Changes { unset: keys.split(' ').map(String::from).collect(), ..Default::default() })

@@ -153,5 +153,7 @@ fn as_sandbox(template: &v1::Template, spec: v1::CreateSandboxRequest) -> v1::Sa
         golden: false,
         no_memory_snapshot: false,
         provisional: false,
+        reservation: None,
+        assigned_devices: Vec::new(),
     }
 }

@@ -20,6 +20,7 @@ use sandkeeper_client::{text, v1};
 #[derive(Args, Debug)]
 #[command(after_help = "Examples:\n  sandkeeper token create ops --role admin > ops.token\n  \
     sandkeeper token create ci --role user -n builds --ttl 30d --grant process\n  \
+    sandkeeper token create training --role user -n ml --grant devices\n  \
     sandkeeper token create dashboard --role viewer -o json | jq -r .token")]
 pub struct CreateArgs {
     /// Name of the token, which events record as the actor
@@ -62,6 +63,8 @@ enum Grant {
     Process,
     /// Create and enter sandboxes with --nesting
     Nesting,
+    /// Give sandboxes devices with --device or --gpus
+    Devices,
 }
 
 /// Creates the token, and prints its secret.
@@ -115,6 +118,7 @@ fn request(args: CreateArgs, globals: &Globals) -> Result<v1::CreateTokenRequest
         Grant::HostPorts => v1::Grant::HostPorts,
         Grant::Process => v1::Grant::Process,
         Grant::Nesting => v1::Grant::Nesting,
+        Grant::Devices => v1::Grant::Devices,
     };
     Ok(v1::CreateTokenRequest {
         name: args.name,

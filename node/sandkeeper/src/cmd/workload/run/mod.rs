@@ -42,6 +42,7 @@ const LOOKUP_INTERVAL: Duration = Duration::from_millis(100);
     sandkeeper run --image python:3 --ttl 10m -- python -c 'print(6 * 7)'\n  \
     sandkeeper run --template python -- python -c 'print(6 * 7)'\n  \
     sandkeeper run --image python:3 --egress-allow pypi.org,files.pythonhosted.org -- pip download six\n  \
+    sandkeeper run --image debian:12 --device nvidia.com/gpu=2 -- nvidia-smi\n  \
     sandkeeper run --volume data:/data -- sh -c 'date >> /data/log'\n  \
     sandkeeper run build --keep --cpu 2 --memory 1GiB --working-dir /srv/app -- make\n\n\
     Exit codes: the job's exit code, or 128 plus the number of the signal that killed it. 1: the job did not exit on \
