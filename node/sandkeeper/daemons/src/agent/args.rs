@@ -35,6 +35,7 @@ use crate::settings::{SettingsFile, path_value};
     sandkeeper agent --data-dir D --servers node-1:7600 --join-token-file join-token\n  \
     sandkeeper agent --data-dir D --label zone=a --pool gpu --cpu 8 --memory 32GiB --host 10.0.0.9\n  \
     sandkeeper agent --data-dir D --runtime oci --runtime-class gvisor=runsc\n  \
+    sandkeeper agent --data-dir D --runtime oci --device-kind nvidia.com/gpu\n  \
     sandkeeper agent --data-dir D --runtime qemu --vm-kernel /boot/vmlinuz-6.1.0-59-cloud-amd64\n  \
     sandkeeper agent --data-dir D --runtime simulated --count 1000 --start-time 20ms\n\n\
     List every control node in --servers, so that the agent can connect while one is down.\n\
@@ -235,6 +236,12 @@ pub struct AgentArgs {
     /// offers it to that namespace instead of `default`. With `owner`, a container's user acts as the directory's owner.
     #[arg(long = "host-dir", env = "SANDKEEPER_HOST_DIRS", value_name = "NAME=PATH[:OPTION]", value_parser = parse::entry(host_dir), value_delimiter = ',', hide_env_values = true, help_heading = "Containers")]
     pub host_dirs: Vec<Entry<(String, String)>>,
+    /// Offer the devices of this CDI kind to containers, such as nvidia.com/gpu; repeatable [default: none]
+    #[arg(long = "device-kind", env = "SANDKEEPER_DEVICE_KINDS", value_name = "KIND", value_parser = parse::entry(parse::any), value_delimiter = ',', hide_env_values = true, help_heading = "Containers")]
+    pub device_kinds: Vec<Entry<String>>,
+    /// Directory with the CDI files that describe the devices; repeatable [default: /etc/cdi and /var/run/cdi]
+    #[arg(long = "cdi-dir", env = "SANDKEEPER_CDI_DIRS", value_name = "DIR", value_parser = parse::entry(absolute_path), value_delimiter = ',', hide_env_values = true, help_heading = "Containers")]
+    pub cdi_dirs: Vec<Entry<PathBuf>>,
     #[command(flatten)]
     pub(super) registries: RegistryArgs,
     #[command(flatten)]
@@ -365,6 +372,8 @@ impl AgentArgs {
         file.boolean(&mut self.allow_nesting, "allow_nesting");
         file.boolean(&mut self.allow_save_memory, "allow_save_memory");
         file.pairs(&mut self.host_dirs, "host_dirs", "host_dir");
+        file.list(&mut self.device_kinds, "device_kinds", parse::any);
+        file.paths(&mut self.cdi_dirs, "cdi_dirs");
         self.registries.fill_from(file);
         file.path(&mut self.virtual_machines.qemu, "qemu");
         file.path(&mut self.virtual_machines.vm_kernel, "vm_kernel");
@@ -410,6 +419,11 @@ pub fn host_dir(text: &str) -> Result<(String, String), ParseError> {
         written.strip_prefix("~").ok().zip(std::env::home_dir()).map(|(below, home)| home.join(below));
     let path = std::path::absolute(in_home.unwrap_or(written)).map_err(ParseError::new)?;
     Ok((name, format!("{}{options}", path.display())))
+}
+
+/// A path that means the same in any working directory.
+pub fn absolute_path(text: &str) -> Result<PathBuf, ParseError> {
+    std::path::absolute(text).map_err(ParseError::new)
 }
 
 fn reserve(text: &str) -> Result<Reserve, ParseError> {

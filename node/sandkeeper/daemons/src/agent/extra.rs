@@ -48,6 +48,15 @@ impl ExtraSettings {
                 *relative = path.with_file_name(&*relative).display().to_string();
             }
         }
+        if let Some(dirs) = table.get_mut("cdi_dirs") {
+            *dirs = args
+                .cdi_dirs
+                .iter()
+                .flatten()
+                .map(|dir| dir.display().to_string())
+                .collect::<Vec<_>>()
+                .into();
+        }
         // A label such as 1.10 must stay as typed.
         if table.remove("labels").or(table.remove("label")).is_some() {
             let labels =

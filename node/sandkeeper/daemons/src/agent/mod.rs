@@ -26,7 +26,7 @@ use sandkeeper_cli_base::parse::{Entry, last_values};
 use sandkeeper_transport::address::Host;
 
 use self::args::AgentCommand;
-pub use self::args::{AgentArgs, QemuArgs, Runtime, host_dir, proxy, subnet};
+pub use self::args::{AgentArgs, QemuArgs, Runtime, absolute_path, host_dir, proxy, subnet};
 pub use self::extra::{ExtraSettings, name_settings};
 use crate::machine;
 use crate::reload::{Loaded, Reload};
@@ -101,6 +101,9 @@ fn resolve(mut args: AgentArgs, globals: &Globals) -> Result<(AgentConfig, Loade
     defaults.volumes.disk_reserve = args.disk_reserve.unwrap_or_default();
     defaults.volumes.store_access = args.store_access.unwrap_or_default();
     defaults.volumes.store_url = args.volume_store;
+    if args.cdi_dirs.iter().any(Option::is_some) {
+        defaults.cdi_dirs = args.cdi_dirs.into_iter().flatten().collect();
+    }
     let config = AgentConfig {
         runtime,
         capacity,
@@ -116,6 +119,7 @@ fn resolve(mut args: AgentArgs, globals: &Globals) -> Result<(AgentConfig, Loade
         max_tunnels: args.max_tunnels.map_or(defaults.max_tunnels, usize::from),
         on_pressure: args.on_pressure.unwrap_or_default(),
         listen_http: args.listen_http,
+        device_kinds: args.device_kinds.into_iter().flatten().collect(),
         ..defaults
     };
     args.service.traces.resolve(&origins)?;

@@ -109,6 +109,31 @@ fn virtual_machine_settings_need_their_runtime() {
 }
 
 #[test]
+fn device_flags_override_the_file_whose_directories_are_relative_to_it() {
+    let config = resolved(&["--data-dir", "d"]).unwrap();
+    assert!(config.device_kinds.is_empty());
+    assert_eq!(config.cdi_dirs, ["/etc/cdi", "/var/run/cdi"].map(PathBuf::from));
+
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("agent.toml");
+    std::fs::write(&path, "runtime = 'oci'\ndevice_kinds = ['a.test/gpu']\ncdi_dirs = ['/a', 'cdi']\n")
+        .unwrap();
+    let with = |flags: &[&str]| {
+        resolved(&[&["--data-dir", "d", "--config", path.to_str().unwrap()], flags].concat()).unwrap()
+    };
+    let config = with(&[]);
+    assert_eq!(config.device_kinds, ["a.test/gpu"]);
+    assert_eq!(config.cdi_dirs, [PathBuf::from("/a"), dir.path().join("cdi")]);
+    let copied = ExtraSettings::read(&path).unwrap().table;
+    assert_eq!(copied["cdi_dirs"][1].as_str(), dir.path().join("cdi").to_str());
+
+    let config = with(&["--device-kind", "b.test/nic,c.test/fpga", "--cdi-dir", "b"]);
+    assert_eq!(config.device_kinds, ["b.test/nic", "c.test/fpga"]);
+    assert_eq!(config.cdi_dirs, [std::path::absolute("b").unwrap()]);
+    assert!(with(&["--device-kind", ""]).device_kinds.is_empty());
+}
+
+#[test]
 fn the_disk_reserve_is_a_size_or_a_percentage() {
     use sandkeeper_agent::config::Reserve;
 

@@ -115,16 +115,33 @@ impl<'a> SettingsFile<'a> {
 
     /// Like [`Self::path`], but each of `words` stays as it is.
     pub fn path_or_word(&mut self, setting: &mut Option<PathBuf>, key: &'static str, words: &[&str]) {
+        let dir = self.directory();
+        self.fill(setting, key, |_, value| {
+            let path = value.get_ref().as_str().ok_or("expected a path in quotes")?;
+            if words.contains(&path) { Ok(path.into()) } else { parse::not_stdin(dir.join(path)) }
+        });
+    }
+
+    /// A list of paths, each relative as in [`Self::path`]. They are made absolute.
+    pub fn paths(&mut self, setting: &mut Vec<Entry<PathBuf>>, key: &'static str) {
+        let Some(value) = self.take(key, key) else { return };
+        let dir = self.directory();
+        let absolute = |path: String| std::path::absolute(dir.join(path));
+        let entries = self.entries(key, &value, parse::any).into_iter();
+        match entries.map(|entry| entry.map(absolute).transpose()).collect::<Result<Vec<_>, _>>() {
+            Ok(paths) => self.fill_list(setting, key, &value, paths),
+            Err(error) => self.fail(value.span().start, key, &error),
+        }
+    }
+
+    /// The directory to which the file's paths are relative.
+    fn directory(&self) -> &'a Path {
         let is_descriptor = |dir: &Path| {
             dir == Path::new("/dev")
                 || dir == Path::new("/dev/fd")
                 || dir.starts_with("/proc") && dir.ends_with("fd")
         };
-        let dir = self.path.parent().filter(|dir| !is_descriptor(dir)).unwrap_or(Path::new(""));
-        self.fill(setting, key, |_, value| {
-            let path = value.get_ref().as_str().ok_or("expected a path in quotes")?;
-            if words.contains(&path) { Ok(path.into()) } else { parse::not_stdin(dir.join(path)) }
-        });
+        self.path.parent().filter(|dir| !is_descriptor(dir)).unwrap_or(Path::new(""))
     }
 
     /// A list of strings, or one string with commas.
