@@ -5,13 +5,14 @@ use std::path::Path;
 use sandkeeper_cli_base::context::{Context, Globals};
 use sandkeeper_cli_base::error::{CliError, advice};
 use sandkeeper_cli_base::human;
-use sandkeeper_client::{ClientError, Code, v1};
+use sandkeeper_client::{ClientError, v1};
 use sandkeeper_pki::files::{CA, CERTIFICATE, KEY};
 use sandkeeper_setup::layout::ADMIN;
 use sandkeeper_system::unix_time;
 
+use super::agents;
 use super::connections::former_member;
-use super::finding::{Finding, QUORUM, Status, reason};
+use super::finding::{Finding, HARDEN, QUORUM, Status, reason};
 use super::probe::Prober;
 use super::services::Installation;
 use crate::cmd::cluster::backup::schedule;
@@ -23,11 +24,8 @@ use crate::cmd::nodes::problem::{Kind, Problem};
 const BACKUPS: &str = "backups";
 const SAVED_KEYS: &str = "saved-keys";
 const HARDENING: &str = "hardening";
-const HARDEN: &str = "Run `sandkeeper setup --harden` there.";
 /// The threshold of the alert on clock skew.
 const MAX_SKEW_SECONDS: f64 = 1.0;
-/// A finding names at most this many agents.
-const MAX_NAMED_AGENTS: usize = 5;
 
 /// The result of the checks.
 #[derive(Default)]
@@ -100,8 +98,12 @@ pub async fn check(
     if health.has_quorum {
         let listed = context.client.list_agents(context.read()).await.map(|listed| listed.agents);
         facts.agents = listed.as_ref().cloned().unwrap_or_default();
-        findings.extend(agents(listed));
-        // A caller who may not list the agents may not read this either, and has a note about that.
+        findings.extend(agents::health(listed));
+        findings.extend(agents::devices(&facts.agents));
+        // A caller who may not list the agents may not read these either, and has a note about that.
+        if let Ok(quotas) = context.client.get_quota("", context.read()).await {
+            findings.extend(agents::reservations(&facts.agents, &quotas));
+        }
         findings.extend(context.client.get_protection().await.ok().as_ref().and_then(saved_keys));
     }
     Ok(Checked { findings, facts })
@@ -236,66 +238,4 @@ fn to_finding(problem: &Problem) -> Finding {
     // A message of several sentences ends with its remedy.
     let (message, remedy) = problem.message.rsplit_once(". ").unwrap_or((problem.message.as_str(), fallback));
     Finding::new(check, status, message, remedy)
-}
-
-fn agents(listed: Result<Vec<v1::Agent>, ClientError>) -> Vec<Finding> {
-    let agents = match listed {
-        Ok(agents) => agents,
-        Err(error) => {
-            let (status, remedy) = match error.code() {
-                Some(Code::PermissionDenied) => (Status::Note, "Ask an admin to run `sandkeeper doctor`."),
-                _ => (Status::Error, "Try again with a longer --deadline."),
-            };
-            return vec![Finding::new("agents", status, format!("not checked: {error}"), remedy)];
-        }
-    };
-    let is_lost = |agent: &v1::Agent| agent.status() == v1::AgentStatus::Lost;
-    let usable = agents.iter().filter(|it| !is_lost(it) && !it.cordoned && it.pressure.is_empty()).count();
-    let mut findings = vec![if usable == 0 {
-        Finding::new(
-            "agents",
-            Status::Error,
-            "no agent takes new sandboxes",
-            "Start an agent, or repair one.",
-        )
-    } else {
-        Finding::ok(
-            "agents",
-            format!("{usable} of {} can take new sandboxes", human::count(agents.len(), "agent")),
-        )
-    }];
-    // `detail` returns what follows the name of an affected agent.
-    let mut add = |status: Status,
-                   what: &str,
-                   remedy: &str,
-                   detail: &dyn Fn(&v1::Agent) -> Option<String>| {
-        let mut affected =
-            agents.iter().filter_map(|agent| Some(format!("{}{}", agent.agent_id, detail(agent)?)));
-        let mut names: Vec<_> = affected.by_ref().take(MAX_NAMED_AGENTS).collect();
-        if let more @ 1.. = affected.count() {
-            names.push(format!("and {more} more"));
-        }
-        if !names.is_empty() {
-            findings.push(Finding::new("agents", status, format!("{what}: {}", names.join(", ")), remedy));
-        }
-    };
-    let remedy =
-        "Run `sudo sandkeeper doctor host` there, or `sandkeeper agents remove NAME` if the machine is gone.";
-    add(Status::Error, "lost", remedy, &|it| is_lost(it).then(String::new));
-    let remedy = "Repair the network, or run `sandkeeper agents recover NAME` if the machine is gone.";
-    add(Status::Error, "recovery is paused", remedy, &|it| it.recovery_paused.then(String::new));
-    let remedy = "Check the store, and its URL and credentials: on the control nodes if they relay, or else on the agent.";
-    add(Status::Error, "cannot use the volume store", remedy, &|it| in_brackets(&it.store_error));
-    let remedy = "Free that resource on the machine, or stop some of its sandboxes.";
-    add(Status::Warning, "under pressure", remedy, &|it| in_brackets(&it.pressure.join(", ")));
-    let remedy = "After the maintenance, run `sandkeeper agents uncordon NAME`.";
-    add(Status::Note, "cordoned", remedy, &|it| it.cordoned.then(String::new));
-    let remedy = format!("{HARDEN} An agent from before release 0.5.0 always counts, so upgrade it.");
-    let what = "not hardened, although the cluster is, so their sandboxes may have the host's root";
-    add(Status::Warning, what, &remedy, &|it| it.lacks_hardening.then(String::new));
-    findings
-}
-
-fn in_brackets(detail: &str) -> Option<String> {
-    (!detail.is_empty()).then(|| format!(" ({detail})"))
 }

@@ -6,6 +6,8 @@ use serde::Serialize;
 
 /// The check whose error means that the cluster is unreachable or has no quorum.
 pub const QUORUM: &str = "quorum";
+/// The remedy for a machine that is not hardened.
+pub const HARDEN: &str = "Run `sandkeeper setup --harden` there.";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]

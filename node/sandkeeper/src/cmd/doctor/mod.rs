@@ -1,6 +1,7 @@
 //! `sandkeeper doctor`. Each of `services`, `host` and `cluster` gathers facts within a timeout, and then turns them into
 //! findings with pure functions.
 
+mod agents;
 mod bundle;
 mod cluster;
 mod connections;
@@ -32,7 +33,8 @@ use self::services::Installation;
 ///
 /// On this machine, it checks containers, control groups, user namespaces, volumes, egress, the firewall, limits, disks
 /// and the clock, and the settings and certificates of installed services. In the cluster, it checks the quorum, the
-/// control nodes, the backups and the agents. It repairs nothing. --deadline limits each check.
+/// control nodes, the backups, and the agents with their reservations and devices. It repairs nothing. --deadline limits
+/// each check.
 ///
 /// It also starts a real container with a network, for up to a minute. That needs no image, and contacts no other host
 /// unless you pass --url.

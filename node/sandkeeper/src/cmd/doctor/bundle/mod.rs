@@ -120,6 +120,9 @@ fn without_users_names(mut agent: v1::Agent) -> v1::Agent {
     for dir in &mut agent.host_dirs {
         dir.namespaces.clear();
     }
+    for device in &mut agent.devices {
+        device.sandbox.clear();
+    }
     agent
 }
 
