@@ -406,7 +406,13 @@ pub async fn api_key(choices: &Choices, admin: &Client) -> Result<String, CliErr
     new_token(admin, dir, API_KEY, request).await
 }
 
-/// The grants of the gateway's token and of the API key. `nesting` has no effect until an agent allows it.
+/// The grants of the gateway's token and of the API key. Neither has an effect until an agent allows nesting or offers devices.
 async fn token_grants(admin: &Client) -> Result<Vec<i32>, CliError> {
-    Ok(if admin.has_version(versions::NESTING).await? { vec![v1::Grant::Nesting.into()] } else { Vec::new() })
+    let mut grants = Vec::new();
+    for (grant, since) in [(v1::Grant::Nesting, versions::NESTING), (v1::Grant::Devices, versions::DEVICES)] {
+        if admin.has_version(since).await? {
+            grants.push(grant.into());
+        }
+    }
+    Ok(grants)
 }

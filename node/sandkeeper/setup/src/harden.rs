@@ -75,9 +75,11 @@ async fn default_quota(admin: &Client) -> Result<Vec<&'static str>, CliError> {
     let mut lines = Vec::new();
     if old_defaults.cpu_millis.or(old_max.cpu_millis).is_none() {
         defaults.cpu_millis = Some(DEFAULT_CPU_MILLIS);
-        lines.push(
-            "quota --default-cpu 1: a sandbox without --cpu gets one CPU, and reserves it on its agent.",
-        );
+        lines.push(if old.cpu_overcommit_millis.is_some() {
+            "quota --default-cpu 1: a sandbox without --cpu gets one CPU, and reserves a share of it on its agent."
+        } else {
+            "quota --default-cpu 1: a sandbox without --cpu gets one CPU, and reserves it on its agent."
+        });
     }
     if old_defaults.memory_bytes.or(old_max.memory_bytes).is_none() {
         defaults.memory_bytes = Some(DEFAULT_MEMORY_BYTES);

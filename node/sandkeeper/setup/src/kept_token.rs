@@ -17,6 +17,16 @@ pub async fn kept_token(
     if let Some(kept) = working_token(admin, dir, file).await? {
         return Ok(kept);
     }
+    replaced_token(admin, dir, file, request).await
+}
+
+/// A new token, which is written to `file`. It replaces any token of the same name.
+pub async fn replaced_token(
+    admin: &Client,
+    dir: &Path,
+    file: &str,
+    request: v1::CreateTokenRequest,
+) -> Result<String, CliError> {
     revoke_if_there(admin, &request.name).await?;
     new_token(admin, dir, file, request).await
 }

@@ -204,6 +204,30 @@ fn a_usage_error_exits_with_2() {
 }
 
 #[test]
+fn invalid_ratios_and_devices_are_explained_before_any_call() {
+    let nobody = Ports::take(1);
+    for (line, expected) in [
+        ("run --device /dev/kvm", "is a path"),
+        ("run --gpus all", "`all` is not a count"),
+        ("create web --device nvidia.com/gpu=all", "`all` is not a count"),
+        ("template create t --device nvidia.com/gpu=0", "an index"),
+        ("template update t --gpus device=1", "is not a count"),
+        ("quota set --cpu-overcommit 0.5", "from 1 to 1000"),
+        ("dev --memory-overcommit 1001", "from 1 to 1000"),
+        ("dev --device-kind gpu", "invalid device kind"),
+        ("dev --runtime process --device-kind a.test/gpu", "--device-kind needs --runtime oci"),
+    ] {
+        let mut command = command(&line.split(' ').collect::<Vec<_>>());
+        let output = command
+            .env("SANDKEEPER_SERVERS", &nobody.addresses()[0])
+            .output()
+            .expect("the binary can be run");
+        let message = text(&output.stderr);
+        assert!(code(&output) == 2 && message.contains(expected), "{line}: {message}");
+    }
+}
+
+#[test]
 fn an_unreachable_cluster_exits_with_3_and_prints_addresses_and_advice() {
     let nobody = Ports::take(2);
     let addresses = nobody.addresses();

@@ -221,6 +221,47 @@ fn the_gateway_keeps_its_token_and_is_left_out_if_its_port_is_taken() {
 }
 
 #[test]
+fn a_restart_changes_only_the_ratios_that_it_is_given() {
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    let ports = Ports::consecutive(10);
+    let ask = |line: &str| {
+        let mut command = command(&line.split(' ').collect::<Vec<_>>());
+        succeed(
+            &command.arg(format!("--servers={}", ports.socket(0))).output().expect("the binary can be run"),
+        )
+    };
+    let json = |line: &str| -> serde_json::Value {
+        serde_json::from_str(&ask(&format!("{line} -o json"))).expect("it is JSON")
+    };
+    // Returns the banner of a run during which `check` is called.
+    let run = |flags: &[&str], check: &dyn Fn()| {
+        let mut dev = command(&["dev", "--nodes=1", "--agents=1", "--runtime=simulated"]);
+        dev.arg(format!("--base-port={}", ports.socket(0).port())).arg("--data-dir").arg(dir.path());
+        let mut dev = Dev(dev.args(flags).stdout(Stdio::piped()).spawn().expect("the binary can be run"));
+        let mut out = BufReader::new(dev.0.stdout.take().expect("its output is piped")).lines();
+        let banner = read_until(&mut out, "Ctrl-C").join("\n");
+        check();
+        kill(Pid::from_raw(dev.0.id().cast_signed()), Signal::SIGINT).expect("it can be signalled");
+        assert!(dev.0.wait().expect("it ends").success());
+        banner
+    };
+
+    let banner = run(&["--cpu-overcommit=20", "--memory-overcommit=4"], &|| {
+        ask("create web --cpu 1 --memory 64MiB -- :pause");
+        assert!(ask("get web").contains("0.05 CPU, 16MiB"));
+        assert_eq!(json("capacity")["allocated"]["cpu_millis"], "50");
+        ask("quota set --default --memory-overcommit 1.5 --devices 2");
+    });
+    assert!(banner.contains("ratios of 20 for CPU and 4 for memory"), "{banner}");
+    let banner = run(&[], &|| {});
+    assert!(banner.contains("ratios of 20 for CPU and 1.5 for memory"), "{banner}");
+    let banner = run(&["--cpu-overcommit=2"], &|| {
+        assert_eq!(json("quota get --default")["default_quota"]["limits"]["devices"], "2");
+    });
+    assert!(banner.contains("ratios of 2 for CPU and 1.5 for memory"), "{banner}");
+}
+
+#[test]
 fn dev_survives_a_node_failure_and_exits_on_quorum_loss() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let data = dir.path().to_str().expect("a path of this test is text");

@@ -5,10 +5,11 @@ use std::net::Ipv4Addr;
 use std::path::PathBuf;
 
 use clap::Args;
+use clap::builder::NonEmptyStringValueParser;
 use ipnet::Ipv4Net;
 use sandkeeper_agent::HostDir;
 use sandkeeper_cli_base::parse::{self, Confidential};
-use sandkeeper_daemons::agent::{proxy, subnet};
+use sandkeeper_daemons::agent::{absolute_path, proxy, subnet};
 use serde::{Serialize, Serializer};
 use toml::{Table, Value};
 
@@ -39,6 +40,12 @@ pub struct AgentFlags {
     #[arg(long = "host-dir", value_name = "NAME=PATH[:OPTION]", value_parser = host_dirs::parse)]
     #[serde(serialize_with = "as_texts")]
     pub host_dirs: Vec<HostDir>,
+    /// Offer the devices of this CDI kind to containers, such as nvidia.com/gpu; repeatable. Only agent-1 has them
+    #[arg(long = "device-kind", value_name = "KIND", value_delimiter = ',', value_parser = NonEmptyStringValueParser::new())]
+    pub device_kinds: Vec<String>,
+    /// Directory with the CDI files that describe the devices; repeatable [default: /etc/cdi and /var/run/cdi]
+    #[arg(long = "cdi-dir", value_name = "DIR", value_delimiter = ',', value_parser = absolute_path)]
+    pub cdi_dirs: Vec<PathBuf>,
     /// Allow egress from sandboxes on the bridge network, the default for containers (sets the agents' --network-nat)
     #[arg(long)]
     pub network_nat: bool,
@@ -75,6 +82,7 @@ impl AgentFlags {
             || self.allow_nesting
             || self.allow_save_memory
             || !self.host_dirs.is_empty()
+            || !self.device_kinds.is_empty()
             || !self.runtime_classes.is_empty()
     }
 }

@@ -9,6 +9,7 @@ use sandkeeper_cli_base::output::warning;
 use sandkeeper_daemons::agent::ExtraSettings;
 use sandkeeper_daemons::machine;
 
+use super::overcommit::Overcommit;
 use super::{DevArgs, MAX_SLOTS};
 
 /// The least default for each agent. The demo, which fills all slots, has this many.
@@ -20,7 +21,15 @@ const DEFAULT_SUBNET: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(10, 213, 0, 0)
 impl DevArgs {
     /// The slots of each agent.
     pub(super) fn slots(&self) -> u64 {
-        self.slots.unwrap_or(MIN_SLOTS)
+        self.slots.or(self.default_slots).unwrap_or(MIN_SLOTS)
+    }
+
+    /// A copy whose default slots suffice for these ratios.
+    pub(super) fn with_slots_for(&self, ratios: Overcommit) -> Self {
+        Self {
+            default_slots: self.default_slots.map(|slots| ratios.scale(slots).min(MAX_SLOTS)),
+            ..self.clone()
+        }
     }
 
     /// The subnet that the agents share.
@@ -40,7 +49,7 @@ impl DevArgs {
         self.slots = self.slots.or(extra.as_ref().and_then(|extra| extra.args.slots));
         if self.slots.is_none() && !self.demo {
             let total = machine::slots().max(machine::memory_bytes().unwrap_or_default() / MEMORY_PER_SLOT);
-            self.slots = Some((total / u64::from(self.agents.max(1))).clamp(MIN_SLOTS, MAX_SLOTS));
+            self.default_slots = Some((total / u64::from(self.agents.max(1))).clamp(MIN_SLOTS, MAX_SLOTS));
         }
         if !self.site.proxy.is_empty() {
             self.agent.network_proxy.get_or_insert_with(|| self.site.proxy.clone());
@@ -59,6 +68,9 @@ impl DevArgs {
         self.agent.containerd_address = self.agent.containerd_address.take().or(args.containerd_address);
         if self.agent.runtime_classes.is_empty() {
             self.agent.runtime_classes.extend(args.runtime_classes.into_iter().flatten());
+        }
+        if self.agent.device_kinds.is_empty() {
+            self.agent.device_kinds.extend(args.device_kinds.into_iter().flatten());
         }
         let machines = &mut self.virtual_machines;
         machines.qemu = machines.qemu.take().or(args.virtual_machines.qemu);

@@ -21,7 +21,7 @@ use super::launcher::{Exit, Launcher};
 use super::layout::{Layout, NodeLayout};
 use super::processes::{self, Process};
 use super::ready::{self, Expected, NodeProbe};
-use super::{gateway, volumes, warm_pools};
+use super::{devices, gateway, overcommit, volumes, warm_pools};
 use crate::cmd::volume::transfers;
 
 /// Startup takes a second, or several on a busy machine.
@@ -124,6 +124,8 @@ impl Cluster {
             self.launcher.start(&self.layout.agent_program(agent)?)?;
         }
         self.until_ready().await?;
+        // First, so that the warm instances reserve by the new ratios.
+        Box::pin(self.layout.args.overcommit.apply(&self.client)).await?;
         warm_pools::refill(&self.client).await?;
         self.token = self.layout.security.write_client_env(&self.client).await?;
         Ok(began.elapsed())
@@ -331,10 +333,12 @@ impl Cluster {
             Some(why) => format!("\n{why}"),
             None => format!("store  {}", layout.store),
         };
+        let devices = devices::banner(&layout.args.agent.device_kinds, &agents);
+        let ratios = overcommit::banner(&self.client).await;
         let gateway = self.api_key.as_ref().map(|key| gateway::banner(layout, key, &program, has_templates));
         let gateway = gateway.unwrap_or_default();
         Ok(format!(
-            "Ready in {}: {} control nodes, {}.\n\n{table}\n\ndata   {root}\nlogs   {logs}\n{volumes}\n\n{isolation}Try this in another terminal:\n\
+            "Ready in {}: {} control nodes, {}.\n\n{table}\n\ndata   {root}\nlogs   {logs}\n{volumes}\n\n{isolation}{devices}{ratios}Try this in another terminal:\n\
              {setup}{container}  {program} create web{image} -- sh -c 'echo hello; sleep 600'\n  {program} logs web\n  \
              {program} capacity --every-node\n\n{gateway}Ctrl-C terminates the sandboxes, stops the cluster and {at_the_end}.",
             human::stopwatch(took),

@@ -2,16 +2,16 @@
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Error, anyhow};
 use sandkeeper_cli_base::error::CliError;
 use sandkeeper_cli_base::output::note;
-use sandkeeper_client::{Client, Code, text, v1};
+use sandkeeper_client::{Client, text, v1};
 use sandkeeper_daemons::gateway::OPEN_SIGNUP_WARNING;
 use sandkeeper_pki::files;
 use sandkeeper_redaction::shell_word;
-use sandkeeper_setup::kept_token::kept_token;
+use sandkeeper_setup::kept_token::{kept_token, replaced_token};
 use sandkeeper_transport::http::get_status;
 use tokio::net::lookup_host;
 use tokio::time::{sleep, timeout};
@@ -20,6 +20,7 @@ use super::https;
 use super::layout::Layout;
 use super::ports::is_free;
 use super::program::Program;
+use super::ready::once_upgraded;
 
 /// The name of the process, of its log and of its directory.
 pub const NAME: &str = "gateway";
@@ -32,8 +33,9 @@ const ENV_FILE: &str = "gateway.env";
 /// The files in the gateway's directory with its own token, and with the one for its callers.
 const OWN_TOKEN: &str = "token";
 const API_KEY: &str = "api-key";
-/// How long the leader may take to raise the cluster version of a directory from an earlier release.
-const UPGRADE_DEADLINE: Duration = Duration::from_secs(10);
+/// The grants of both tokens.
+const GRANTS: [v1::Grant; 4] =
+    [v1::Grant::HostNetwork, v1::Grant::HostPorts, v1::Grant::Process, v1::Grant::Devices];
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -123,18 +125,23 @@ async fn token(
     name: &str,
     role: v1::Role,
 ) -> Result<String, CliError> {
-    let grants = [v1::Grant::HostNetwork, v1::Grant::HostPorts, v1::Grant::Process].map(i32::from).to_vec();
+    let grants = GRANTS.map(i32::from).to_vec();
     let request =
         v1::CreateTokenRequest { name: name.to_owned(), role: role.into(), grants, ..Default::default() };
-    let began = Instant::now();
-    loop {
-        match kept_token(admin, &dir(layout), file, request.clone()).await {
-            Err(CliError::Client(error))
-                if error.code() == Some(Code::FailedPrecondition) && began.elapsed() < UPGRADE_DEADLINE => {}
-            token => return token,
-        }
-        sleep(10 * POLL_INTERVAL).await;
+    let dir = dir(layout);
+    if !layout.args.agent.device_kinds.is_empty() && once_upgraded(|| lacks_devices(admin, name)).await? {
+        note(format!("Replacing the token {name}, which lacks the grant `devices`."));
+        return once_upgraded(|| replaced_token(admin, &dir, file, request.clone())).await;
     }
+    once_upgraded(|| kept_token(admin, &dir, file, request.clone())).await
+}
+
+/// Whether an earlier release has created the token of this name, without the grant for devices.
+async fn lacks_devices(admin: &Client, name: &str) -> Result<bool, CliError> {
+    let tokens = admin.list_tokens(v1::ReadOptions::default()).await?.tokens;
+    Ok(tokens
+        .iter()
+        .any(|token| token.name == name && token.grants().all(|grant| grant != v1::Grant::Devices)))
 }
 
 /// Returns when the gateway serves. With HTTPS, it rejects the probe with an error status.

@@ -23,6 +23,7 @@ use tempfile::TempDir;
 
 use super::DevArgs;
 use super::isolation::{self, Isolation};
+use super::overcommit::Overcommit;
 use super::ports::{DEFAULT_BASE_PORT, PORTS_A_NODE, Ports, find_ports};
 use super::security::SecurityFiles;
 use super::volumes;
@@ -92,6 +93,9 @@ struct SavedLayout {
     /// Whether the cluster was created with `--secure`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     secure: bool,
+    /// The last ratios that were given. The default quota keeps them, so a later run needs their slots too.
+    #[serde(default, skip_serializing_if = "Overcommit::is_unset")]
+    overcommit: Overcommit,
 }
 
 impl Layout {
@@ -123,7 +127,9 @@ impl Layout {
         let volume_store =
             args.volumes.volume_store.clone().or_else(|| before.as_ref()?.volume_store.clone());
         let store = volumes::store(volume_store.as_deref(), &root)?;
-        let now = SavedLayout { base_port, nodes: args.nodes, volume_store, secure: args.secure };
+        let overcommit =
+            args.overcommit.or(before.as_ref().map(|before| before.overcommit).unwrap_or_default());
+        let now = SavedLayout { base_port, nodes: args.nodes, volume_store, secure: args.secure, overcommit };
         let has_changed = before.as_ref() != Some(&now);
         if let Some(before) =
             before.filter(|before| (before.base_port, before.nodes) != (base_port, args.nodes))
@@ -155,7 +161,7 @@ impl Layout {
         let name =
             |number| if agents_per_process > 1 { "agent".to_owned() } else { format!("agent-{number}") };
         Ok(Self {
-            args: Box::new(args.clone()),
+            args: Box::new(args.with_slots_for(overcommit)),
             nodes,
             agents: (1..=processes).map(name).collect(),
             agents_per_process,
@@ -345,7 +351,8 @@ mod tests {
 
     fn layout(line: &[&str]) -> Result<Layout, CliError> {
         let cli = Cli::try_parse_from([&["sandkeeper", "dev"], line].concat()).unwrap();
-        let Command::Dev(args) = cli.command else { panic!("not dev") };
+        let Command::Dev(mut args) = cli.command else { panic!("not dev") };
+        args.read_site()?;
         Layout::new(&args)
     }
 
@@ -426,7 +433,7 @@ mod tests {
             "--runtime oci --runtime-class gvisor=runsc --containerd-address socket --userns --allow-nesting \
              --allow-save-memory --host-dir src={} --network-nat --network-subnet 10.9.0.0/16 --network-dns 10.0.0.53 \
              --network-allow 10.1.2.0/24 --qemu qemu --vm-kernel kernel --vm-cpu-level x86-64-v2 --vm-accel tcg \
-             --otlp-endpoint http://127.0.0.1:4317 --trace-sample-ratio 0.5 --disk 1GiB",
+             --otlp-endpoint http://127.0.0.1:4317 --trace-sample-ratio 0.5 --disk 1GiB --device-kind a.test/gpu --cdi-dir cdi",
             dir.path().display()
         );
         let made = layout(&line.split(' ').collect::<Vec<_>>()).unwrap();
@@ -454,6 +461,35 @@ mod tests {
         assert_eq!(setting(&["--checkpoint-interval", "5s"], "node-1", "checkpoint_interval"), "5s");
         assert_eq!(setting(&["--disk", "1KiB", "--volume-store", "s3://b/p"], "agent-1", "disk"), "1024B");
         assert!(setting(&[], "node-1", "volume_store").starts_with("s3://b/p"));
+    }
+
+    #[test]
+    fn the_default_slots_follow_the_last_ratios_of_a_directory() {
+        let dir = tempfile::tempdir().unwrap();
+        let slots = |flags: &[&str]| {
+            let line = ["--data-dir", dir.path().to_str().unwrap(), "--base-port", "32700", "--agents", "64"];
+            once_ports_are_free(&[&line[..], flags].concat()).unwrap().args.slots()
+        };
+        let plain = slots(&[]);
+        assert_eq!(slots(&["--cpu-overcommit", "3", "--memory-overcommit", "2"]), 3 * plain);
+        assert_eq!(slots(&[]), 3 * plain);
+        assert_eq!(slots(&["--slots", "5"]), 5);
+        assert_eq!(slots(&["--cpu-overcommit", "1"]), 2 * plain);
+        assert_eq!(slots(&["--memory-overcommit", "1000"]), (1000 * plain).min(4096));
+    }
+
+    #[test]
+    fn only_the_first_agent_offers_devices() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("agent.toml");
+        fs::write(&file, "device_kinds = ['a.test/gpu']").unwrap();
+        for flags in [["--device-kind", "a.test/gpu"], ["--agent-config", file.to_str().unwrap()]] {
+            let made = layout(&[&flags[..], &["--cdi-dir", "cdi"]].concat()).unwrap();
+            let first = made.program("agent-1").unwrap().settings;
+            assert_eq!(first["device_kinds"][0].as_str(), Some("a.test/gpu"));
+            assert_eq!(first["cdi_dirs"][0].as_str(), std::path::absolute("cdi").unwrap().to_str());
+            assert_eq!(made.program("agent-2").unwrap().settings["device_kinds"].as_str(), Some(""));
+        }
     }
 
     #[test]

@@ -4,12 +4,14 @@ mod agent_flags;
 mod agent_settings;
 mod cluster;
 mod demo;
+mod devices;
 mod gateway;
 mod host_dirs;
 mod https;
 mod isolation;
 mod launcher;
 mod layout;
+mod overcommit;
 mod ports;
 mod processes;
 mod program;
@@ -42,6 +44,7 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 use self::agent_flags::AgentFlags;
 pub use self::cluster::Cluster;
 use self::layout::Layout;
+use self::overcommit::Overcommit;
 use self::transcript::Transcript;
 use self::volumes::VolumeSettings;
 use crate::cmd::template::install::{self, InstallFlags};
@@ -63,6 +66,7 @@ use crate::cmd::template::install::{self, InstallFlags};
 #[command(
     after_help = "Examples:\n  sandkeeper dev\n  sandkeeper dev --data-dir ./cluster --base-port 8600\n  \
     sandkeeper dev --data-dir ~/.sandkeeper --network-nat --install base --warm-min 1\n  sandkeeper dev --runtime oci --runtime-class gvisor=runsc\n  sandkeeper dev --runtime qemu\n  sandkeeper dev --secure\n  \
+    sandkeeper dev --cpu-overcommit 20 --memory-overcommit 4\n  sandkeeper dev --device-kind nvidia.com/gpu\n  \
     sandkeeper dev --ssh-template box --ssh-open-signup\n  sandkeeper dev --demo"
 )]
 pub struct DevArgs {
@@ -72,9 +76,12 @@ pub struct DevArgs {
     /// Number of agents
     #[arg(long, default_value_t = 2, value_parser = clap::value_parser!(u16).range(0..=64))]
     agents: u16,
-    /// Slots per agent [default: the agents share 4 per CPU or 1 per 512 MiB, whichever is more; at least 4 each]
+    /// Slots per agent [default: the agents share 4 per CPU or 1 per 512 MiB, whichever is more; at least 4 each, times
+    /// the larger overcommit ratio]
     #[arg(long, value_parser = clap::value_parser!(u64).range(1..=MAX_SLOTS))]
     slots: Option<u64>,
+    #[command(flatten)]
+    overcommit: Overcommit,
     /// Runtime that runs the sandboxes [default: oci for sandboxes with an image, and process for the others]
     #[arg(long, value_enum)]
     runtime: Option<Runtime>,
@@ -125,6 +132,9 @@ pub struct DevArgs {
     /// The absolute path of --agent-config.
     #[arg(skip)]
     agent_file: Option<PathBuf>,
+    /// Each agent's share of this machine's slots, if no setting names their number.
+    #[arg(skip)]
+    default_slots: Option<u64>,
 }
 
 /// The number of agents in a benchmark cluster.
@@ -138,6 +148,8 @@ pub async fn simulated(nodes: u16, secure: bool) -> Result<Cluster, CliError> {
         nodes,
         agents: BENCH_AGENTS,
         slots: Some(MAX_SLOTS),
+        default_slots: None,
+        overcommit: Overcommit::default(),
         runtime: Some(Runtime::Simulated),
         agent: AgentFlags::default(),
         data_dir: None,
@@ -245,6 +257,10 @@ fn check_runtime(args: &DevArgs) -> Result<(), CliError> {
     if !args.agent.host_dirs.is_empty() && (runtime != Runtime::Oci || args.demo) {
         return Err(CliError::Usage("--host-dir needs --runtime oci".to_owned()));
     }
+    if !args.agent.device_kinds.is_empty() && (runtime != Runtime::Oci || args.demo) {
+        return Err(CliError::Usage("--device-kind needs --runtime oci".to_owned()));
+    }
+    devices::check(&args.agent.device_kinds)?;
     if args.agent.allow_nesting && !matches!(runtime, Runtime::Oci | Runtime::Qemu) {
         return Err(CliError::Usage("--allow-nesting needs --runtime oci".to_owned()));
     }

@@ -1,11 +1,12 @@
 //! Waits until a cluster is ready, and reports what is still missing.
 
 use std::net::SocketAddr;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::anyhow;
 use futures::future::join_all;
-use sandkeeper_client::{Client, v1};
+use sandkeeper_cli_base::error::CliError;
+use sandkeeper_client::{Client, Code, v1};
 use sandkeeper_transport::http::get_status;
 use tokio::time::{sleep, timeout};
 
@@ -13,6 +14,8 @@ use tokio::time::{sleep, timeout};
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The timeout for each probe.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long the leader may take to raise the cluster version of a directory from an earlier release.
+const UPGRADE_DEADLINE: Duration = Duration::from_secs(10);
 
 /// A node to probe.
 #[derive(Clone, Debug)]
@@ -58,6 +61,21 @@ pub async fn until_ready(nodes: &[NodeProbe], expected: Expected, mut progress: 
             return;
         }
         progress(&missing.join("; "));
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Repeats a call while the cluster version is too low for it.
+pub async fn once_upgraded<T, F: Future<Output = Result<T, CliError>>>(
+    call: impl Fn() -> F,
+) -> Result<T, CliError> {
+    let began = Instant::now();
+    loop {
+        match call().await {
+            Err(CliError::Client(error))
+                if error.code() == Some(Code::FailedPrecondition) && began.elapsed() < UPGRADE_DEADLINE => {}
+            result => return result,
+        }
         sleep(POLL_INTERVAL).await;
     }
 }

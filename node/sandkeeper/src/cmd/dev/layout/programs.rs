@@ -7,6 +7,7 @@ use sandkeeper_daemons::logging::filter;
 use sandkeeper_daemons::machine;
 
 use super::{Layout, NodeLayout, TRUSTED};
+use crate::cmd::dev::devices;
 use crate::cmd::dev::program::{Program, Secret};
 
 impl Layout {
@@ -59,6 +60,10 @@ impl Layout {
         program.set("runtime", self.isolation.runtime());
         if self.isolation.is_mixed() && !self.args.file_sets("host_programs") {
             program.set("host_programs", true);
+        }
+        if agent_id != devices::AGENT && !self.args.agent.device_kinds.is_empty() {
+            // Unlike a missing key, an empty text also overrides --agent-config.
+            program.set("device_kinds", "");
         }
         self.add_capacity(&mut program);
         self.add_network(&mut program);
