@@ -168,6 +168,7 @@ const PARTS: [(&str, &[&str]); 2] = [
             "agent-shared-shim",
             "agent-images",
             "agent-network",
+            "agent-devices",
             "agent-settings",
             "agent-runtimes",
             "agent-jobs",

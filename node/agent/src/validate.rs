@@ -1,6 +1,7 @@
 //! Checks an agent's configuration before anything is written to its data directory.
 
 use sandkeeper_agent_core::error::AgentError;
+use sandkeeper_agent_devices::check_kind;
 use sandkeeper_agent_network::unusable_subnet;
 use sandkeeper_agent_settings::{AgentConfig, RuntimeConfig, StoreAccess, is_shim};
 use sandkeeper_store::StoreUrl;
@@ -84,7 +85,20 @@ pub fn check(config: &AgentConfig) -> Result<(), AgentError> {
             return bad(format!("failure rate {} must be between 0 and 1", simulated.failure_rate));
         }
     }
-    Ok(())
+    check_devices(config)
+}
+
+fn check_devices(config: &AgentConfig) -> Result<(), AgentError> {
+    for kind in &config.device_kinds {
+        check_kind(kind).map_err(|error| AgentError::Config(error.to_string()))?;
+    }
+    if config.device_kinds.is_empty() || matches!(config.runtime, RuntimeConfig::Oci(_)) {
+        return Ok(());
+    }
+    Err(AgentError::Config(format!(
+        "the runtime {} cannot give devices to sandboxes; use --runtime oci, or remove --device-kind",
+        config.runtime.name()
+    )))
 }
 
 #[cfg(test)]
@@ -104,5 +118,19 @@ mod tests {
             assert!(refused(agent_id, pool).unwrap().contains(&format!("{wrong:?} must consist of")));
         }
         assert!(refused(&"a".repeat(64), "gpu").is_some());
+    }
+
+    #[test]
+    fn device_kinds_must_be_valid_and_need_containers() {
+        let refused = |kind: &str, runtime: RuntimeConfig| {
+            let config = AgentConfig::new("a".into(), "d".into(), vec!["a:1".into()]);
+            let config = AgentConfig { device_kinds: vec![kind.into()], runtime, ..config };
+            check(&config).err().map(|error| error.to_string())
+        };
+        let oci = || RuntimeConfig::Oci(crate::OciConfig::default());
+        assert_eq!(refused("nvidia.com/gpu", oci()), None);
+        assert!(refused("gpu", oci()).unwrap().contains("invalid device kind \"gpu\""));
+        let qemu = RuntimeConfig::Qemu(crate::QemuConfig::default());
+        assert!(refused("nvidia.com/gpu", qemu).unwrap().contains("the runtime qemu cannot give devices"));
     }
 }
