@@ -58,6 +58,9 @@ pub struct ContainerSpec {
     /// The host directories that it mounts.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub host_dirs: Vec<MountedHostDir>,
+    /// Set if it has devices of the host.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub devices: Option<Devices>,
     /// Set if CRIU restores it, in place of the OCI runtime.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restore: Option<Restore>,
@@ -108,6 +111,65 @@ pub struct MountedHostDir {
 pub struct MountIds {
     pub uid_map: String,
     pub gid_map: String,
+}
+
+/// What a shim does for the devices of a container.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Devices {
+    /// The container's nodes. Unless the agent is rootless, the launcher creates them at [`Self::source`].
+    pub nodes: Vec<DeviceNode>,
+    /// Its version 1 group of the controller `devices`, if the launcher has to create that.
+    pub group: Option<PathBuf>,
+    /// A hook runs as the container's root, and may read the OCI bundle.
+    pub shares_bundle: bool,
+    /// The supplementary groups of all its processes.
+    pub groups: Vec<u32>,
+    /// The hooks that run once it has ended.
+    pub poststop: Vec<Hook>,
+}
+
+impl Devices {
+    /// The directory of the nodes, in each launcher's own mount namespace. Container root cannot enter the agent's.
+    pub const DIR: &str = "/run/sandkeeper-devices";
+
+    /// Where the OCI runtime finds the node with this index.
+    pub fn source(index: usize) -> PathBuf {
+        [Self::DIR, &index.to_string()].iter().collect()
+    }
+}
+
+/// A device node of a container.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DeviceNode {
+    /// `b`, `c` or `p`, as for mknod(1).
+    pub kind: char,
+    pub major: u32,
+    pub minor: u32,
+    /// Its permission bits.
+    pub mode: u32,
+    /// The host id of its owner.
+    pub uid: u32,
+    /// The host id of its group.
+    pub gid: u32,
+    /// The container may open it for reading.
+    pub read: bool,
+    /// The container may open it for writing.
+    pub write: bool,
+    /// No other container may have it at the same time.
+    pub is_exclusive: bool,
+}
+
+/// A hook, as in an OCI spec.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Hook {
+    pub path: PathBuf,
+    /// The first is the program's name.
+    pub args: Vec<String>,
+    /// Each is `NAME=VALUE`.
+    pub env: Vec<String>,
+    /// In seconds.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub timeout: Option<u32>,
 }
 
 /// How a container continues from saved memory. CRIU's files are in the sandbox's directory.

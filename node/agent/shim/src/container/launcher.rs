@@ -20,7 +20,7 @@ use sandkeeper_supervisor::disk_reserve::DiskReserve;
 
 use crate::cgroup::{Group, join_groups};
 use crate::container::nesting::{groups, mounts};
-use crate::container::shown_limits;
+use crate::container::{devices, public_bundle, shown_limits};
 use crate::container_spec::{ContainerSpec, Flavor};
 use crate::forking::children::detach_from_parent;
 use crate::watch::required;
@@ -102,10 +102,17 @@ fn run(
         })?;
     }
     let devices_are_restricted = match &container.nesting {
-        Some(nesting) => groups::restrict_devices(&nesting.groups),
+        Some(nesting) => groups::restrict_devices(&nesting.groups, devices::rules(container)),
         None => false,
     };
     enter(dir, spec, container)?;
+    if let Some(devices) = container.devices.as_ref().filter(|_| !container.overlay.rootless) {
+        devices::create_nodes(devices).map_err(StageError::context("cannot create the device nodes"))?;
+        if joins_groups && container.nesting.is_none() {
+            devices::restrict(container, devices, &spec.groups)
+                .map_err(StageError::context("cannot enforce the permissions of the devices"))?;
+        }
+    }
     let users =
         container.nesting.as_ref().map(|nesting| mounts::prepare(nesting, container.overlay.rootless));
     let users = users.transpose().map_err(StageError::context("cannot prepare the mounts for nesting"))?;
@@ -133,8 +140,10 @@ fn run(
         join_groups(&spec.groups, Group::join)?;
     }
     let bundle = if container.program.flavor == Flavor::Runsc && container.root != 0 {
-        super::public_bundle::create(dir)
-            .map_err(StageError::context("cannot prepare the mounts for gVisor"))?
+        public_bundle::create(dir).map_err(StageError::context("cannot prepare the mounts for gVisor"))?
+    } else if container.root != 0 && container.devices.as_ref().is_some_and(|devices| devices.shares_bundle) {
+        public_bundle::for_hooks(dir, container.root)
+            .map_err(StageError::context("cannot prepare the bundle for the hooks of the devices"))?
     } else {
         dir.path()
     };
@@ -173,6 +182,8 @@ pub(crate) fn relay(process: &Path) -> Result<Infallible, StageError> {
             Some(nesting) => join_groups(&nesting.groups, groups::join_running)?,
             None => join_groups(&spec.groups, Group::join)?,
         }
+        devices::join(container)
+            .map_err(StageError::context("cannot join the control group of the devices"))?;
     }
     exec(
         command(&dir, &spec, container)

@@ -6,6 +6,7 @@
 //! The OCI runtime exits once the container runs. The shim is a subreaper, so it then is the parent of the first
 //! process. It copies the output to the log, enforces the deadlines, and records the exit.
 
+mod devices;
 pub mod download;
 pub(crate) mod guard;
 mod host_mounts;
@@ -13,6 +14,7 @@ mod launcher;
 pub mod nesting;
 mod oom;
 mod output;
+mod poststop;
 mod probe;
 mod public_bundle;
 pub mod restore;
@@ -38,8 +40,8 @@ use self::oom::OomWatch;
 pub use self::probe::check_host;
 pub(super) use self::probe::probe;
 pub use super::container_spec::{
-    ContainerSpec, Flavor, MountIds, MountedHostDir, MountedImage, Nesting, OciProgram, Restore, ShownLimits,
-    Source,
+    ContainerSpec, DeviceNode, Devices, Flavor, Hook, MountIds, MountedHostDir, MountedImage, Nesting,
+    OciProgram, Restore, ShownLimits, Source,
 };
 use crate::cgroup::Group;
 use crate::forking::children::{ChildExit, kill_children, kill_remaining, outcome_of, reap_next};
@@ -77,6 +79,10 @@ pub(super) fn run(
     let outcome = watch.wait_for_exit(&mut Thawing { workload: &mut workload, thaw: &thaw });
     thaw(Signal::SIGKILL);
     kill_remaining()?;
+    if let Some(devices) = container.devices.as_ref().filter(|devices| !devices.poststop.is_empty()) {
+        poststop::run(&devices.poststop, dir, &spec.sandbox.sandbox_id);
+        kill_remaining()?;
+    }
     let Some(Running { copied, oom, .. }) = workload.running else {
         return Ok(WorkloadExit { outcome: outcome?, out_of_memory: false });
     };

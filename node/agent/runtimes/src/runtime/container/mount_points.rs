@@ -60,7 +60,7 @@ pub(in crate::runtime) fn check(
             _ => Vec::new(),
         };
         mounted.retain(|earlier: &Mounted| !earlier.path.starts_with(&path));
-        // Only host directories are bound recursively.
+        // Only directories of the host are bound recursively, for the option `mount_hosts` or for a device.
         mounted.push(Mounted { path, layers, is_shared: has("rbind") });
     }
     Ok(())

@@ -134,6 +134,9 @@ fn describe_relay(dir: &SandboxDir, stage: &str) -> io::Result<PathBuf> {
     let container = stored.container.ok_or(ErrorKind::NotFound)?;
     let mut config: Value = serde_json::from_slice(&fs::read(dir.oci_config())?)?;
     let mut process = spec::relay(config["process"].take(), &container.supervisor, own_network);
+    if let Some(devices) = &container.devices {
+        spec::set_device_groups(&mut process, &devices.groups);
+    }
     process["args"] = program::command(&container.supervisor, stage).into();
     files::replace(&path, process.to_string().as_bytes(), Durability::UntilReboot)
         .map_err(|fault| fault.source)?;

@@ -27,7 +27,7 @@ use sandkeeper_async::blocking;
 use serde_json::Value;
 
 use super::bundle::{self, Setup};
-use super::{Containers, layer, memory, nested_data};
+use super::{Containers, devices, layer, memory, nested_data};
 use crate::runtime::CreateError;
 use crate::runtime::container::init_layer::Inspection;
 use crate::runtime::container::inputs::{self, Inputs, Sources};
@@ -61,6 +61,9 @@ impl Containers {
         let _turn = self.shims.layers.turn(&order.spec.sandbox_id, true).await;
         let kept = Box::pin(self.find_layer(&order.spec)).await?.map(Arc::new);
         for attempt in 1.. {
+            if let Some(devices) = &self.devices {
+                devices.holders.forget(&order.spec.sandbox_id).await;
+            }
             self.shims.note_container(&order.spec.sandbox_id);
             let start = Box::pin(self.start(&order.spec, instructions.clone(), kept.as_ref()));
             let started = if takes_lock { self.cgroup_lock.primed_for(start).await } else { start.await };
@@ -236,6 +239,7 @@ impl Containers {
             unpacked_layers: Vec::new(),
             image_mounts: Vec::new(),
             host_dirs: Vec::new(),
+            devices: None,
             restore: None,
             mount_namespace: None,
             root: ids.host(0),
@@ -246,22 +250,43 @@ impl Containers {
             log_bytes: self.config.log_bytes,
             shown: self.affinities.assign(&self.shims, sandbox).await?,
         };
-        let mut config = self.config_json(sandbox, inputs, &container, &groups).await?;
-        self.add_image_mounts(sandbox, mounted, &mut container, &mut config).await?;
-        self.add_host_mounts(sandbox, &mut container, &mut config).await?;
+        Box::pin(self.write_config(sandbox, inputs, mounted, &mut container, &groups)).await?;
+        container.unpacked_layers = container.overlay.lower.drain(..unpacked).collect();
+        Ok(self.shim_spec(sandbox, container, network.namespace, groups))
+    }
+
+    /// Writes the OCI spec, and completes `container` with what the shim does for it.
+    async fn write_config(
+        &self,
+        sandbox: &SandboxSpec,
+        inputs: &Inputs,
+        mounted: &[Layers],
+        container: &mut ContainerSpec,
+        groups: &[Group],
+    ) -> Result<(), StartError> {
+        let dir = self.shims.guards.dir(&sandbox.sandbox_id);
+        let mut config = self.config_json(sandbox, inputs, container, groups).await?;
+        self.add_image_mounts(sandbox, mounted, container, &mut config).await?;
+        self.add_host_mounts(sandbox, container, &mut config).await?;
+        let devices = self.claim_devices(sandbox, container, &config["process"]["user"]).await?;
+        if let Some(devices) = &devices {
+            devices.add_edits(&mut config, container.program.flavor, &container.rootfs);
+        }
         home::create_parents(sandbox, inputs, &config, self.ids).await;
         if let Some(variables) = config["process"]["env"].as_array_mut().filter(|_| sandbox.saves_memory()) {
             variables.push(format!("{}=1", supervisor::spec::SAVE_MEMORY_VARIABLE).into());
         }
         let environment = config["process"]["env"].clone();
-        self.add_supervisor(sandbox, inputs, &mut container, &mut config);
-        shown_limits::add_to(&mut config, &dir, &container);
+        self.add_supervisor(sandbox, inputs, container, &mut config);
+        shown_limits::add_to(&mut config, &dir, container);
         if sandbox.nesting() {
-            self.nest(sandbox, inputs, &mut container, &mut config, &groups).await?;
+            self.nest(sandbox, inputs, container, &mut config, groups).await?;
+        }
+        if let Some(devices) = &devices {
+            devices.add_nodes(&mut config);
         }
         if sandbox.saves_memory() {
-            Box::pin(self.prepare_memory(sandbox, inputs, &mut container, &config, &environment, &groups))
-                .await?;
+            Box::pin(self.prepare_memory(sandbox, inputs, container, &config, &environment, groups)).await?;
         }
         let path = dir.oci_config();
         let checked = container.clone();
@@ -269,10 +294,7 @@ impl Containers {
             check_mount_points(&config, &checked)?;
             Ok::<_, StartError>(fs::write(&path, config.to_string()).map_err(FileFault::of("write", &path))?)
         })
-        .await?;
-
-        container.unpacked_layers = container.overlay.lower.drain(..unpacked).collect();
-        Ok(self.shim_spec(sandbox, container, network.namespace, groups))
+        .await
     }
 
     fn shim_spec(
@@ -321,6 +343,9 @@ impl Containers {
         let path = self.supervisors.path(copy);
         container.reports_start =
             supervisor::spec::add(config, copy, &path, sandbox.no_init, own_network, &inputs.as_docker);
+        if let Some(devices) = container.devices.as_ref().filter(|_| container.reports_start) {
+            supervisor::spec::set_device_groups(&mut config["process"], &devices.groups);
+        }
         if container.program.flavor == Flavor::Runsc {
             // The host's kernel sees only gVisor, which gets the score of the first process.
             config["process"]["oomScoreAdj"] = workload_score;
@@ -417,6 +442,9 @@ impl Containers {
         let mut spec = serde_json::to_value(spec)
             .map_err(|error| format!("cannot build the container spec: {error}"))?;
         bundle::adapt(&mut spec, &Setup { container, groups, cgroup, ids: self.ids, compiled_seccomp });
+        if self.devices.is_some() {
+            devices::void_visible_devices(&mut spec);
+        }
         Ok(spec)
     }
 

@@ -16,6 +16,7 @@ mod bundle;
 mod commit;
 mod connect;
 mod create;
+mod devices;
 mod freezer_lock;
 mod host;
 mod host_mounts;
@@ -24,7 +25,6 @@ mod layer;
 mod memory;
 mod nested_data;
 mod nesting;
-mod resize;
 mod runner;
 mod short_mounts;
 
@@ -43,8 +43,9 @@ use sandkeeper_agent_images::{Images, Slots};
 use sandkeeper_agent_settings::{AgentConfig, OciConfig, credential_paths};
 use sandkeeper_agent_shim::container::{Flavor, OciProgram, check_host};
 use sandkeeper_async::blocking;
+use sandkeeper_proto::v1::OfferedDevices;
 use sandkeeper_vocabulary::capabilities::RESIZE;
-use tokio::sync::Semaphore;
+use tokio::sync::{Semaphore, watch};
 
 pub(super) use self::connect::{connect, dial_loopback};
 pub(super) use self::freezer_lock::FreezerLock;
@@ -78,6 +79,8 @@ pub(super) struct Containers {
     ids: IdMap,
     host: Host,
     host_dirs: Vec<Offer>,
+    /// `None`: it offers no kinds of devices.
+    devices: Option<devices::Devices>,
     /// The agent's control group, relative to the root of each hierarchy.
     own_group: Option<PathBuf>,
     seccomp: LinuxSeccomp,
@@ -145,6 +148,7 @@ impl Containers {
         images.share_disk_with(&build_cache);
         let max_starts = STARTS_PER_CPU * std::thread::available_parallelism().map_or(1, usize::from);
         Ok(Self {
+            devices: devices::Devices::open(agent, &shims).await,
             build_cache,
             build_slots: build::slots(),
             build_disks: Mutex::default(),
@@ -181,10 +185,16 @@ impl Containers {
         self.host_dirs.iter().map(|offer| offer.dir.clone()).collect()
     }
 
+    /// See [`super::Resources::devices`].
+    pub(super) fn devices(&self) -> Option<watch::Receiver<OfferedDevices>> {
+        self.devices.as_ref().map(|devices| devices.offered.clone())
+    }
+
     /// Rejects a sandbox of an unknown runtime class, or one with an option that this agent cannot enforce.
     pub(super) fn admit(&self, spec: &SandboxSpec) -> Result<(), SpecRefusal> {
         class_of(spec, &self.programs)?;
         host_mounts::requests(&self.host_dirs, spec)?;
+        self.admit_devices(spec)?;
         if spec.saves_memory() {
             self.admit_saving(spec)?;
         }

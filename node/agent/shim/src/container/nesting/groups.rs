@@ -12,6 +12,8 @@ use std::os::fd::AsFd as _;
 use std::os::unix::fs::chown;
 use std::path::Path;
 
+use sandkeeper_ioctls::devices::{self, Rule};
+
 use crate::cgroup::Group;
 use crate::cgroup::tree::ignore_missing;
 use crate::container_spec::Nesting;
@@ -39,23 +41,14 @@ pub(crate) fn delegate(group: &Group, owner: u32) -> io::Result<()> {
     give(group, owner)
 }
 
-/// Limits a container to its own devices, whatever nodes its image and volumes have. Returns false if this host cannot:
-/// it needs root, and version 2 at least beside version 1.
-pub(crate) fn restrict_devices(groups: &[Group]) -> bool {
-    // null, zero, full, random, urandom, tty and ptmx
-    let usual = [(1, 3), (1, 5), (1, 7), (1, 8), (1, 9), (5, 0), (5, 2)];
-    let added = Nesting::DEVICES.map(|(_, minor)| (Nesting::DEVICE_MAJOR, minor));
-    let terminals = (136, None);
-    let allowed: Vec<_> = usual
-        .into_iter()
-        .chain(added)
-        .map(|(major, minor)| (major, Some(minor)))
-        .chain([terminals])
-        .collect();
+/// Limits a container to `allowed` and the devices for nesting, whatever nodes its image and volumes have. Returns false if
+/// this host cannot: it needs root, and version 2 at least beside version 1.
+pub(crate) fn restrict_devices(groups: &[Group], mut allowed: Vec<Rule>) -> bool {
+    allowed.extend(Nesting::DEVICES.map(|(_, minor)| Rule::new(Nesting::DEVICE_MAJOR, Some(minor))));
     let parent =
         groups.iter().filter_map(|group| group.path.parent()).find(|path| path.join(SUBTREE).exists());
     let parent = parent.and_then(|path| fs::File::open(path).ok());
-    parent.is_some_and(|parent| sandkeeper_ioctls::devices::allow_only(parent.as_fd(), &allowed).is_ok())
+    parent.is_some_and(|parent| devices::restrict(parent.as_fd(), &allowed).is_ok())
 }
 
 fn leaf_of(group: &Group) -> Group {

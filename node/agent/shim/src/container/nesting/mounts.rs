@@ -10,7 +10,7 @@ use std::path::Path;
 use fork::{Fork, fork};
 use nix::mount::{MsFlags, mount};
 use nix::sched::{CloneFlags, setns, unshare};
-use rustix::fs::{CWD, FileType, Mode, makedev, mknodat};
+use rustix::fs::{CWD, FileType, Mode, OFlags, makedev, mknodat, open};
 use rustix::mount::{MountAttrFlags, MoveMountFlags, OpenTreeFlags, move_mount, open_tree};
 use sandkeeper_ioctls::namespaces::{owner, set_mount_attributes};
 
@@ -60,8 +60,11 @@ fn attach(detached: &OwnedFd, target: &Path) -> io::Result<()> {
 /// restricted. Docker and runc 1.1 drop these flags in a read-only remount, which fails if they are locked.
 pub(crate) fn relax(nesting: &Nesting, root: &Path) -> io::Result<()> {
     let cleared = MountAttrFlags::MOUNT_ATTR_NODEV | MountAttrFlags::MOUNT_ATTR_NOSUID;
-    let relax =
-        |path: &Path| set_mount_attributes(File::open(path)?.as_fd(), MountAttrFlags::empty(), cleared, None);
+    let relax = |path: &Path| {
+        // A source may be a socket, which cannot be opened otherwise.
+        let source = open(path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?;
+        set_mount_attributes(source.as_fd(), MountAttrFlags::empty(), cleared, None)
+    };
     nesting.sources.iter().map(|source| source.path.as_path()).chain([root]).try_for_each(relax)
 }
 

@@ -59,6 +59,21 @@ pub(in crate::runtime) fn relay(mut process: Value, name: &str, own_network: boo
     process
 }
 
+/// Makes the supervisor or relay that `process` describes give these groups to every task, whichever user it names.
+pub(in crate::runtime) fn set_device_groups(process: &mut Value, groups: &[u32]) {
+    let entries = strings(&process["env"]);
+    let variables = entries.iter().filter_map(|entry| entry.split_once('='));
+    if let Ok(mut config) = supervisor::decode(variables.map(|(name, value)| (name.into(), value.into()))) {
+        config.device_groups = groups.to_vec();
+        process["env"] = environment(config);
+    }
+}
+
+/// The variables that pass a supervisor its configuration.
+fn environment(config: Config) -> Value {
+    supervisor::encode(config).iter().map(|(name, value)| format!("{name}={value}")).collect()
+}
+
 fn has_own_init(process: &Value) -> bool {
     images::has_own_init(&strings(&process["args"]), &strings(&process["env"]))
 }
@@ -115,8 +130,7 @@ fn supervise(process: &mut Value, Options { own_network, has_home, as_docker }: 
     config.envs_file = config.saveable.then(|| ENVS_FILE.into());
     config.oom_counters = OOM_COUNTERS.map(Into::into).to_vec();
 
-    process["env"] =
-        supervisor::encode(config).iter().map(|(name, value)| format!("{name}={value}")).collect();
+    process["env"] = environment(config);
     // The supervisor is the container's root, so that tasks can run as any user. Other users lose all capabilities.
     process["user"] = json!({ "uid": 0, "gid": 0 });
     let mut root = json!(capabilities(&ImageUser::root()).ok());
@@ -147,6 +161,20 @@ mod tests {
         ] {
             assert_eq!(has_own_init(&json!({ "args": args, "env": [env] })), expected, "{args}");
         }
+    }
+
+    #[test]
+    fn the_groups_of_devices_are_the_only_change_to_a_supervisor() {
+        let decoded = |process: &Value| {
+            let entries = strings(&process["env"]);
+            let variables = entries.iter().map(|entry| entry.split_once('=').unwrap());
+            supervisor::decode(variables.map(|(name, value)| (name.into(), value.into()))).unwrap()
+        };
+        let mut process = relay(spec("httpd")["process"].take(), "1", true);
+        let mut expected = decoded(&process);
+        expected.device_groups = vec![44];
+        set_device_groups(&mut process, &[44]);
+        assert!(decoded(&process) == expected);
     }
 
     #[test]
