@@ -119,7 +119,7 @@ async fn an_agent_gets_reservations_and_devices_and_reports_changes() {
     let names = vec![SECOND_GPU.into(), "no name".into()];
     let devices = Some(v1::OfferedDevices { names, errors: vec!["a.json: damaged".into()] });
     agent.send(v1::Heartbeat { number: 2, devices, busy: true, ..Default::default() }).await;
-    // An inventory follows the new registration. It lacks the reservation, which is therefore sent again.
+    // An inventory follows the new registration. It names no size, which is therefore sent again.
     assert_eq!(agent.until_update().await.reservation, Some(sent(100)));
     let request = v1::GetAgentRequest { agent_id: "a1".into(), ..Default::default() };
     let record = rig.fleet().get_agent(request).await.unwrap().into_inner().agent.unwrap();

@@ -1,5 +1,5 @@
-//! What only the leader knows: which agents are connected or busy and have which images, which unknown sandboxes they run, what starting sandboxes
-//! wait for, whether the volume store is available, and which capacity drains have reserved.
+//! What only the leader knows: which agents are connected or busy and have which images, which unknown sandboxes they run, what
+//! starting sandboxes wait for, whether the volume store is available, and which capacity drains have reserved.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -48,7 +48,7 @@ pub const OUTBOX: usize = 1_024;
 /// The part of a session that is shared with other tasks.
 #[derive(Debug)]
 pub struct Session {
-    /// The spec from the agent's hello, without its devices. See [`Self::current_spec`].
+    /// The spec from the agent's hello, without its devices, which can change.
     pub spec: AgentSpec,
     /// The sequence number among the agent's sessions with this node.
     pub number: u64,
@@ -71,7 +71,7 @@ pub struct Session {
     /// Why the agent cannot open tunnels to this node, as it has last reported. Empty if it can.
     pub tunnel_error: Mutex<String>,
     pub devices: OfferedDevices,
-    /// Whether the agent's newest heartbeat reports a high use of CPU or memory.
+    /// See [`Self::is_busy`].
     pub busy: AtomicBool,
     /// Where the session comes from.
     pub remote: Option<SocketAddr>,
@@ -90,7 +90,7 @@ impl Session {
         AgentSpec { devices, ..self.spec.clone() }
     }
 
-    /// See [`Self::busy`].
+    /// Whether the agent has last reported a high use of CPU or memory.
     pub fn is_busy(&self) -> bool {
         self.busy.load(Ordering::Relaxed)
     }
