@@ -4,22 +4,29 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
 
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Serialize, Serializer};
 use smol_str::SmolStr;
 
 /// A compact immutable map, because there may be millions of them and a `BTreeMap` takes half a kilobyte for a single
 /// entry. It is encoded like a `BTreeMap`. Clones share their strings.
-#[derive(Clone, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Clone, Default, PartialEq, Eq, PartialOrd, Ord, Deserialize)]
 #[serde(from = "Vec<(SmolStr, SmolStr)>")]
 pub struct TextMap(
-    /// Sorted by name, without duplicates.
-    Arc<[(SmolStr, SmolStr)]>,
+    /// None if it is empty. The box makes the pointer thin, which keeps a sandbox's record within its size class.
+    Option<Arc<Box<Entries>>>,
 );
+
+/// Sorted by name, without duplicates.
+type Entries = [(SmolStr, SmolStr)];
 
 /// The labels of a sandbox or an agent.
 pub type Labels = TextMap;
 
 impl TextMap {
+    fn entries(&self) -> &Entries {
+        self.0.as_ref().map_or(&[], |entries| entries)
+    }
+
     /// Whether it has every pair of `other`.
     pub fn includes(&self, other: &Self) -> bool {
         other.iter().all(|(name, text)| self.get(name) == Some(text))
@@ -37,30 +44,36 @@ impl TextMap {
 
     /// The value for a name.
     pub fn get(&self, name: &str) -> Option<&str> {
-        let at = self.0.binary_search_by(|(known, _)| (**known).cmp(name)).ok()?;
-        Some(&self.0[at].1)
+        let at = self.entries().binary_search_by(|(known, _)| (**known).cmp(name)).ok()?;
+        Some(&self.entries()[at].1)
     }
 
     /// All names and values, by name.
     pub fn iter(&self) -> impl ExactSizeIterator<Item = (&str, &str)> + Clone {
-        self.0.iter().map(|(name, text)| (&**name, &**text))
+        self.entries().iter().map(|(name, text)| (&**name, &**text))
     }
 
     /// The number of entries.
     pub fn len(&self) -> usize {
-        self.0.len()
+        self.entries().len()
     }
 
     /// Inserts or replaces an entry.
     #[cfg(test)]
     pub(crate) fn insert(&mut self, name: String, text: String) {
-        let all = self.0.iter().cloned();
+        let all = self.entries().iter().cloned();
         *self = all.chain([(name.into(), text.into())]).collect();
     }
 
     /// Whether the map is empty.
     pub fn is_empty(&self) -> bool {
-        self.0.is_empty()
+        self.0.is_none()
+    }
+}
+
+impl Serialize for TextMap {
+    fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
+        self.entries().serialize(to)
     }
 }
 
@@ -79,7 +92,7 @@ impl From<Vec<(SmolStr, SmolStr)>> for TextMap {
             texts.dedup_by(|a, b| a.0 == b.0);
         }
         // Most maps are empty, and the default does not allocate.
-        if texts.is_empty() { Self::default() } else { Self(texts.into()) }
+        if texts.is_empty() { Self::default() } else { Self(Some(Arc::new(texts.into()))) }
     }
 }
 
