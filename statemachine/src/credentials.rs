@@ -115,6 +115,7 @@ impl State {
             network: template.network.mode == Some(NetworkMode::Host)
                 || held.iter().any(|held| held.connection.mode == NetworkMode::Host),
             nesting: template.options().has_nesting(),
+            devices: template.options().devices.is_some(),
         }
     }
 
@@ -138,21 +139,23 @@ pub struct HostAccess {
     pub network: bool,
     /// It may run containers.
     pub nesting: bool,
+    /// It has devices.
+    pub devices: bool,
 }
 
 impl HostAccess {
     /// The most that a sandbox can have.
-    pub const ALL: Self = Self { process: true, network: true, nesting: true };
+    pub const ALL: Self = Self { process: true, network: true, nesting: true, devices: true };
 
     /// Checks that a principal has the grants for the sandbox `name`.
     ///
     /// # Errors
     /// [`Rejection::PermissionDenied`].
     pub fn check(self, principal: &Principal, name: &dyn Display) -> Result<(), Rejection> {
-        let Some(needed) = principal.grants.isolation() else { return Ok(()) };
-        let (what, grant) = match needed {
-            _ if self.process => ("runs directly on its host", "process"),
-            Isolation::RuntimeAndNetwork if self.network => ("uses its host's network", "host-network"),
+        let (what, grant) = match principal.grants.isolation() {
+            Some(_) if self.process => ("runs directly on its host", "process"),
+            Some(Isolation::RuntimeAndNetwork) if self.network => ("uses its host's network", "host-network"),
+            _ if self.devices && !principal.may_use_devices() => ("has devices", "devices"),
             _ if self.nesting && !principal.grants.allows_nesting() => ("uses nesting", "nesting"),
             _ => return Ok(()),
         };

@@ -24,9 +24,11 @@ use crate::spec::shared_spec::{KeptLayer, SharedSpec};
 use crate::spec::{FailurePolicy, SandboxSpec};
 use crate::status::cause::StatusCause;
 use crate::status::wait::Wait;
+use crate::values::allotment::Allotment;
 use crate::values::ids::{
     AgentId, Generation, Label, RequestId, Revision, SandboxId, SandboxName, StreamKey, Timestamp,
 };
+use crate::values::resources::Resources;
 use crate::values::text_map::{Labels, TextMap};
 use crate::version::{
     BACKUPS_SINCE, BOXES_SINCE, CALLBACKS_SINCE, DRAINS_SINCE, IMAGES_SINCE, JOBS_SINCE, KEPT_FILES_SINCE,
@@ -154,6 +156,9 @@ pub enum EventKind {
     SandboxAllocated {
         /// The generation.
         generation: Generation,
+        /// Its reservation and devices; never the default.
+        #[serde(with = "tags::Allotment")]
+        allotment: Option<Box<Allotment>>,
         /// Its network mode and host ports.
         connection: Connection,
     },
@@ -320,6 +325,24 @@ pub enum EventKind {
 }
 
 impl EventKind {
+    /// The reservation that an allocation, a resize or a claim sets. None: the limits in full, or it is another event.
+    pub fn reservation(&self) -> Option<Resources> {
+        match self {
+            Self::SandboxAllocated { allotment, .. } => allotment.as_ref()?.reservation,
+            Self::SandboxUpdated(update) => update.reservation,
+            Self::SandboxClaimed(claim) => claim.reservation,
+            _ => None,
+        }
+    }
+
+    /// The devices that an allocation gets.
+    pub fn assigned_devices(&self) -> &[SmolStr] {
+        match self {
+            Self::SandboxAllocated { allotment: Some(allotment), .. } => &allotment.devices,
+            _ => &[],
+        }
+    }
+
     /// The cluster version that this event sets, if it sets one.
     pub(crate) fn new_cluster_version(&self) -> Option<u32> {
         match self {
@@ -413,6 +436,9 @@ pub struct SandboxCreated {
     pub failure_policy: FailurePolicy,
     /// Its recovery timeout. Mutable.
     pub recovery_timeout_seconds: u32,
+    /// Only in a claim: what the allocation of the instance reserves from now on. None: its limits.
+    #[serde(with = "tags::Reservation")]
+    pub reservation: Option<Resources>,
     /// The end of its capacity timeout.
     pub wait_until: Option<Timestamp>,
 }
@@ -436,7 +462,10 @@ pub struct SandboxUpdate {
     pub egress: Option<Box<EgressChange>>,
     /// Changes its limits and its allocation, without a restart. In a command, an amount of 0 stays as it is.
     #[serde(with = "tags::Resize")]
-    pub resources: Option<crate::values::resources::Resources>,
+    pub resources: Option<Resources>,
+    /// Only in an event that sets `resources`: what its allocation reserves of them. None: all.
+    #[serde(with = "tags::Reservation")]
+    pub reservation: Option<Resources>,
     /// Changes the image of later generations.
     #[serde(with = "tags::ImageChange")]
     pub image: Option<Box<ImageChange>>,

@@ -83,6 +83,7 @@ pub use job::{
 pub use limits::job::{MAX_JOB_BYTES, MAX_JOB_FILES, MAX_JOB_INPUT_BYTES, MAX_JOB_OUTPUT_BYTES, check_job};
 pub use placement::{Shortage, VolumeShortage};
 pub use rejection::Rejection;
+pub use spec::devices::{DeviceRequest, InvalidDevice};
 pub use spec::host_dirs::{HostDir, HostDirNeeds, HostMount};
 pub use spec::lifecycle::{Check, Lifecycle, Probe};
 pub use spec::named_template::{
@@ -100,19 +101,22 @@ pub use spec::{FailurePolicy, Mode, RUNTIME_CLASS_LABEL, SandboxSpec};
 pub use state::digest::{DIGEST_FORM, RecordSum, chain};
 pub use state::snapshot::{MAX_CHUNK_BYTES, SnapshotError, SnapshotPiece};
 pub use state::{
-    Agent, AgentStatus, BatchSandbox, Cluster, Consumption, CopyVerdict, DiskCapacity, Drain, Facet,
-    FleetCapacity, FoundImage, Hashed, Held, Impossible, Job, JobGroup, JobProgress, JobQueue, LayerVersion,
-    Listing, MAX_BASES, MemorySnapshot, NameIndex, NamedTemplate, Phase, Pin, PoolDemand, PoolStatus,
-    ReadableLayer, Reference, RememberedBatch, RequestKey, RequestRecord, RequestResult, Restored, Sandbox,
-    SandboxRecord, Search, StartOrder, StartPosition, State, Status, StreamAnswer, StreamClient, Suspension,
-    TOGETHER_NANOS, USAGE_DAY, USAGE_HOUR, USAGE_HOURLY_DAYS, Volume, VolumeKey, VolumeSnapshot,
+    Agent, AgentDevice, AgentStatus, BatchSandbox, Cluster, Consumption, CopyVerdict, DiskCapacity, Drain,
+    Facet, FleetCapacity, FoundImage, Hashed, Held, Impossible, Job, JobGroup, JobProgress, JobQueue,
+    LayerVersion, Listing, MAX_BASES, MemorySnapshot, NameIndex, NamedTemplate, Phase, Pin, PoolDemand,
+    PoolStatus, ReadableLayer, Reference, RememberedBatch, RequestKey, RequestRecord, RequestResult,
+    Restored, Sandbox, SandboxRecord, Search, StartOrder, StartPosition, State, Status, StreamAnswer,
+    StreamClient, Suspension, TOGETHER_NANOS, USAGE_DAY, USAGE_HOUR, USAGE_HOURLY_DAYS, Volume, VolumeKey,
+    VolumeSnapshot,
 };
 pub use status::cause::{CauseKind, SaveState, StatusCause};
 pub use status::wait::Wait;
+pub use values::allotment::Allotment;
 pub use values::ids::{
     AgentId, Digest, Generation, Incarnation, InvalidName, Label, MAX_LABEL_BYTES, MAX_REQUEST_ID_BYTES,
     RequestId, Revision, SandboxId, SandboxName, StreamKey, Term, Timestamp,
 };
+pub use values::overcommit::Overcommit;
 pub use values::resources::{Capacity, Resources};
 pub use values::text_map::{Labels, TextMap};
 pub use version::{
@@ -120,7 +124,9 @@ pub use version::{
     JOBS_SINCE, JUDGE_SINCE, KEPT_FILES_SINCE, KEPT_SETTINGS_SINCE, PRESSURE_SINCE, REPAIRS_SINCE,
     SECURITY_SINCE, TAGGED_FIELDS_SINCE, TEAMS_SINCE, TEMPLATES_SINCE, VOLUMES_SINCE,
 };
-pub use version::{LAYERS_SINCE, PROTECTION_SINCE, TIME_CORRECTIONS_SINCE};
+pub use version::{
+    DEVICES_SINCE, LAYERS_SINCE, PROTECTION_SINCE, RESERVATIONS_SINCE, TIME_CORRECTIONS_SINCE,
+};
 pub use volume::{
     Checkpoint, CheckpointChange, CheckpointOffer, CopyFault, Damage, FaultKind, Fork, ForkMemory, HOME_PATH,
     LocalCopy, Mount, MountRequest, OwnedVolume, SavedMemory, SnapshotEvent, SnapshotName, SnapshotOrigin,

@@ -111,3 +111,9 @@ pub const PROTECTION_SINCE: u32 = 19;
 
 /// The first version in which outdated warm instances outlast the failure of a new one.
 pub(crate) const KEPT_POOLS_SINCE: u32 = 19;
+
+/// The first version in which an allocation may reserve less than its limits.
+pub const RESERVATIONS_SINCE: u32 = 19;
+
+/// The first version in which agents offer devices, and sandboxes hold them.
+pub const DEVICES_SINCE: u32 = 19;

@@ -63,13 +63,18 @@ pub struct Grants {
     /// Sandboxes may run containers of their own.
     #[serde(with = "tags::Nesting")]
     pub nesting: Option<()>,
+    /// Sandboxes may have devices, which exposes their drivers. No other grant includes this one.
+    #[serde(with = "tags::Devices")]
+    pub devices: Option<()>,
     /// Sandboxes may run programs directly on the host. This includes `host_network` and `nesting`.
     pub process: bool,
 }
 
 impl Grants {
-    /// An admin's grants. `nesting` is only implied, so that every cluster version can store and forward them.
-    pub const ALL: Self = Self { host_network: true, host_ports: true, nesting: None, process: true };
+    /// An admin's grants. `nesting` is only implied, and `devices` comes with the role, so that every cluster version can store
+    /// and forward them.
+    pub const ALL: Self =
+        Self { host_network: true, host_ports: true, nesting: None, devices: None, process: true };
 
     /// How sandboxes that are created with these grants must be isolated.
     pub fn isolation(self) -> Option<Isolation> {
@@ -85,6 +90,7 @@ impl Grants {
             host_network: self.allows_host_network() && limit.allows_host_network(),
             host_ports: self.host_ports && limit.host_ports,
             nesting: self.nesting.or(limit.nesting).filter(|()| may_nest),
+            devices: self.devices.and(limit.devices),
             process: self.process && limit.process,
         }
     }
@@ -94,6 +100,7 @@ impl Grants {
         (self.allows_host_network() || !other.host_network)
             && (self.host_ports || !other.host_ports)
             && (self.allows_nesting() || other.nesting.is_none())
+            && (self.devices.is_some() || other.devices.is_none())
             && (self.process || !other.process)
     }
 
@@ -112,6 +119,7 @@ impl Grants {
             (self.host_ports, "host-ports"),
             (self.process, "process"),
             (self.nesting.is_some(), "nesting"),
+            (self.devices.is_some(), "devices"),
         ];
         all.into_iter().filter_map(|(has, name)| has.then_some(name))
     }
@@ -222,6 +230,11 @@ impl Principal {
     /// Whether it may see the resources of a namespace.
     pub fn sees(&self, namespace: &Label) -> bool {
         self.namespace.as_ref().is_none_or(|own| own == namespace)
+    }
+
+    /// Whether it may create and enter sandboxes that have devices.
+    pub fn may_use_devices(&self) -> bool {
+        self.role == Role::Admin || self.grants.devices.is_some()
     }
 }
 

@@ -4,6 +4,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
+use crate::encoding::tags;
 use crate::status::legacy_reasons::{ASK_FOR_LESS, is_permanent_objection};
 use crate::status::wait::Need;
 use crate::values::resources::Capacity;
@@ -18,6 +19,9 @@ pub struct Quota {
     pub cpu_millis: Option<u64>,
     /// See [`Usage::memory_bytes`].
     pub memory_bytes: Option<u64>,
+    /// See [`Usage::devices`].
+    #[serde(with = "tags::Devices")]
+    pub devices: Option<u64>,
     /// See [`Usage::storage_bytes`].
     pub storage_bytes: Option<u64>,
 }
@@ -31,6 +35,9 @@ pub struct QuotaChange {
     pub cpu_millis: Option<Option<u64>>,
     /// See [`Quota::memory_bytes`].
     pub memory_bytes: Option<Option<u64>>,
+    /// See [`Quota::devices`].
+    #[serde(with = "tags::Devices")]
+    pub devices: Option<Option<u64>>,
     /// See [`Quota::storage_bytes`].
     pub storage_bytes: Option<Option<u64>>,
 }
@@ -49,6 +56,8 @@ pub struct Usage {
     pub memory_bytes: u64,
     /// The sizes of its volumes and volume snapshots. A snapshot counts once more for each ready clone.
     pub storage_bytes: u64,
+    /// The devices of its active sandboxes, of all kinds.
+    pub devices: u64,
     /// Active sandboxes without a CPU limit.
     pub(crate) without_cpu: u64,
     /// Active sandboxes without a memory limit.
@@ -59,16 +68,19 @@ pub struct Usage {
     pub(crate) kept_bytes: u64,
     /// The part of its jobs and builds that have an agent, and so end by themselves.
     pub(crate) one_off: Capacity,
+    /// The devices of those jobs.
+    pub(crate) one_off_devices: u64,
     /// Its active warm instances.
     pub(crate) instances: u64,
 }
 
 impl Usage {
-    fn plus(mut self, Need { is_new, resources, storage_bytes }: Need) -> Self {
+    fn plus(mut self, Need { is_new, resources, devices, storage_bytes }: Need) -> Self {
         self.sandboxes += u64::from(is_new);
         self.cpu_millis = self.cpu_millis.saturating_add(resources.cpu_millis);
         self.memory_bytes = self.memory_bytes.saturating_add(resources.memory_bytes);
         self.storage_bytes = self.storage_bytes.saturating_add(storage_bytes);
+        self.devices = self.devices.saturating_add(devices.unwrap_or(0));
         self.without_cpu += u64::from(resources.cpu_millis == 0);
         self.without_memory += u64::from(resources.memory_bytes == 0);
         self
@@ -82,6 +94,12 @@ impl Usage {
         self.storage_bytes = self.storage_bytes.saturating_sub(storage_bytes);
         self
     }
+
+    /// The usage once this many devices are free.
+    pub(crate) fn without_devices(mut self, devices: u64) -> Self {
+        self.devices = self.devices.saturating_sub(devices);
+        self
+    }
 }
 
 impl Quota {
@@ -90,23 +108,28 @@ impl Quota {
             sandboxes: change.sandboxes.unwrap_or(self.sandboxes),
             cpu_millis: change.cpu_millis.unwrap_or(self.cpu_millis),
             memory_bytes: change.memory_bytes.unwrap_or(self.memory_bytes),
+            devices: change.devices.unwrap_or(self.devices),
             storage_bytes: change.storage_bytes.unwrap_or(self.storage_bytes),
         }
     }
 
-    fn dimensions(&self) -> [Dimension; 4] {
+    fn dimensions(&self) -> impl Iterator<Item = Dimension> {
         let dimension = |name, limit, part: fn(&Usage) -> u64, format: fn(u64) -> String| Dimension {
             name,
             limit,
             part,
             format,
         };
+        // Few clusters have devices, so messages name that limit only where it is set.
+        let devices = dimension("devices", self.devices, |used| used.devices, |count| count.to_string());
         [
             dimension("sandboxes", self.sandboxes, |used| used.sandboxes, |count| count.to_string()),
             dimension("CPU", self.cpu_millis, |used| used.cpu_millis, |millis| format!("{millis}m")),
             dimension("memory", self.memory_bytes, |used| used.memory_bytes, format_size),
             dimension("storage", self.storage_bytes, |used| used.storage_bytes, format_size),
         ]
+        .into_iter()
+        .chain(self.devices.map(|_| devices))
     }
 
     /// Whether a `QuotaExceeded` rejection with this `why` would also occur in an empty namespace. The rejection's
@@ -118,7 +141,7 @@ impl Quota {
     /// Why a usage change is rejected. A namespace over its quota may still make changes that do not raise its usage.
     /// A permanent objection goes before the others.
     pub(crate) fn objection(&self, before: &Usage, after: &Usage) -> Option<Objection> {
-        let exceeded = self.dimensions().into_iter().filter_map(|Dimension { name, limit, part, format }| {
+        let exceeded = self.dimensions().filter_map(|Dimension { name, limit, part, format }| {
             let used = part(before);
             let wanted = part(after);
             let limit = limit.filter(|limit| wanted > used && wanted > *limit)?;
@@ -207,6 +230,6 @@ impl fmt::Display for Quota {
         let limits = self.dimensions().map(|Dimension { name, limit, format, .. }| {
             format!("{name} {}", limit.map_or_else(|| "unlimited".to_owned(), format))
         });
-        f.write_str(&limits.join(", "))
+        f.write_str(&limits.collect::<Vec<_>>().join(", "))
     }
 }

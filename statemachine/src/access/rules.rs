@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
 
 use crate::encoding::tags;
+use crate::values::overcommit::Overcommit;
 use crate::volume::format_size;
 
 /// One value for each amount of a sandbox that has a default and a ceiling.
@@ -41,6 +42,9 @@ pub struct SandboxRules {
     /// Unset if all of them are off.
     #[serde(with = "tags::SdkDefaults")]
     pub sdk: Option<Box<SdkDefaults>>,
+    /// The ratios by which allocations reserve less than their limits. Unset if neither is set.
+    #[serde(with = "tags::Overcommit")]
+    pub overcommit: Option<Overcommit>,
     /// The runtime class of every sandbox.
     pub runtime_class: Option<SmolStr>,
 }
@@ -62,6 +66,9 @@ pub struct RulesChange {
     /// See [`SandboxRules::sdk`].
     #[serde(with = "tags::SdkDefaults")]
     pub sdk: Option<Box<SdkDefaultsChange>>,
+    /// See [`SandboxRules::overcommit`].
+    #[serde(with = "tags::Overcommit")]
+    pub overcommit: Option<Overcommit<Option<u32>>>,
     /// See [`SandboxRules::runtime_class`].
     pub runtime_class: Option<Option<SmolStr>>,
 }
@@ -152,6 +159,11 @@ impl SandboxRules {
         let sdk = self.sdk.unwrap_or_default().changed(&change.sdk.clone().unwrap_or_default());
         Self {
             sdk: (sdk != SdkDefaults::default()).then(|| Box::new(sdk)),
+            overcommit: self
+                .overcommit
+                .unwrap_or_default()
+                .changed(change.overcommit.unwrap_or_default())
+                .stored(),
             defaults: self.defaults.zip(change.defaults, |old, new| new.unwrap_or(old)),
             max: self.max.zip(change.max, |old, new| new.unwrap_or(old)),
             stop_on_expiry: change.stop_on_expiry.map_or(self.stop_on_expiry, |stops| stops.then_some(())),
@@ -172,6 +184,7 @@ impl fmt::Display for SandboxRules {
         self.max_build_disk_bytes
             .map_or(Ok(()), |max| write!(f, ", maximum build disk {}", format_size(max)))?;
         self.stop_on_expiry.map_or(Ok(()), |()| f.write_str(", stop on expiry"))?;
+        self.overcommit.unwrap_or_default().fmt(f)?;
         if let Some(sdk) = &self.sdk {
             if sdk.warm_min > 0 {
                 write!(f, ", {} warm instances for templates", sdk.warm_min)?;

@@ -116,6 +116,7 @@ impl State {
                 self.put_access(&AccessRecord::Rules(namespace.cloned(), rules.clone().into()));
             }
         }
+        self.requeue_for_ratios(&before);
         self.outdate_instances(&before);
         // A namespace whose quota is deleted inherits the default.
         let rules = quota.map(|(_, rules)| rules).or_else(|| self.sandbox_rules(namespace?));

@@ -31,7 +31,7 @@ use crate::state::{
 };
 use crate::status::cause::{CauseKind, StatusCause};
 use crate::values::ids::{AgentId, Generation, Revision, SandboxId, Term, Timestamp};
-use crate::values::resources::Capacity;
+use crate::values::resources::{Capacity, Resources};
 use crate::version::{CAUSES_SINCE, KEPT_SETTINGS_SINCE, REPAIRS_SINCE, TAGGED_FIELDS_SINCE, TEAMS_SINCE};
 
 /// The result of applying an entry.
@@ -254,6 +254,8 @@ impl State {
                 revision: 0,
                 allocated: Capacity::default(),
                 ports: imbl::OrdSet::new(),
+                limits: Resources::default(),
+                held_devices: imbl::OrdSet::new(),
                 live: 0,
             },
             (_, Some(agent)) => agent.clone(),
@@ -265,9 +267,11 @@ impl State {
                 agent.spec = Arc::new((**spec).clone());
                 // A virtual machine without a memory limit still reserves memory, so the same sandboxes take another sum.
                 if changes_kind {
-                    let taken =
-                        self.held_by(id).map(|(held, _)| agent.allocation_of(held.spec.template.resources));
-                    agent.allocated = taken.fold(Capacity::default(), Capacity::plus);
+                    agent = Agent { live: agent.live, ..agent.without_derived() };
+                    for (sandbox, generation) in self.held_by(id) {
+                        let held = sandbox.allocation(generation).expect("the index names held generations");
+                        agent.add_allocation(held, sandbox.spec.template.resources);
+                    }
                 }
                 agent.return_to_ready();
             }
@@ -413,6 +417,7 @@ impl State {
         }
         if let Some(resources) = update.resources {
             self.change_spec(id, |_, spec| SharedSpec { resources, ..spec.clone() });
+            self.change_sandbox(id, |sandbox| sandbox.set_reservation(update.reservation));
         }
         if let Some(change) = &update.egress {
             self.change_spec(id, |sandbox, spec| spec.with_egress(change, sandbox.mode_for_egress()));

@@ -65,10 +65,13 @@ fn change_fields(
 ) {
     let kept_wait = status.wait_until.filter(|_| version >= KEPT_SETTINGS_SINCE);
     match kind {
-        EventKind::SandboxAllocated { generation, connection } => {
+        EventKind::SandboxAllocated { generation, allotment, connection } => {
             let agent = subject_agent(header).clone();
             let connection = connection.clone();
-            allocate(status, Held { generation: *generation, agent, connection });
+            allocate(
+                status,
+                Held { generation: *generation, agent, allotment: allotment.clone(), connection },
+            );
             // The agent may refuse it, and it then waits again.
             status.wait_until = kept_wait;
             status.lease = status.wanted_lease();

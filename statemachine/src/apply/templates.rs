@@ -160,12 +160,14 @@ impl State {
             on_expiry: None,
             egress: None,
             resources: None,
+            reservation: None,
             image: None,
             keep_files: None,
             labels: Some(claim.labels.clone()),
             failure_policy: Some(claim.failure_policy),
             recovery_timeout_seconds: Some(claim.recovery_timeout_seconds),
         });
+        sandbox.set_reservation(claim.reservation);
         let record = sandbox.record_mut();
         change_status(&mut record.status, &event.header, &update, revision, time, self.cluster_version());
         record.spec = Hashed::new(claim.spec.clone());

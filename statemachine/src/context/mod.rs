@@ -38,6 +38,11 @@ pub trait DecisionContext {
         self.is_connected(agent)
     }
 
+    /// Whether an agent is overcommitted, and reports a high real use of CPU or memory. Placement prefers other agents.
+    fn is_busy(&self, _agent: &AgentId) -> bool {
+        false
+    }
+
     /// What a starting sandbox is waiting for, according to its agent.
     fn progress_of(&self, _sandbox: &SandboxId) -> Option<String> {
         None

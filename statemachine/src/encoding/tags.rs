@@ -178,6 +178,14 @@ pub(crate) type BaseImage = Tag<19, 5>;
 pub(crate) type ShutDown = Tag<19, 6>;
 /// [`crate::SandboxRules::sdk`] and [`crate::RulesChange::sdk`].
 pub(crate) type SdkDefaults = Tag<19, 7>;
+/// [`crate::SandboxRules::overcommit`], [`crate::RulesChange::overcommit`] and [`crate::Shape::overcommit`].
+pub(crate) type Overcommit = Tag<19, 8>;
+/// [`crate::Held::allotment`], and the same in the event that allocates.
+pub(crate) type Allotment = Tag<19, 9>;
+/// [`crate::SandboxUpdate::reservation`] and [`crate::SandboxCreated::reservation`].
+pub(crate) type Reservation = Tag<19, 10>;
+/// `devices` in options, shapes, grants, quotas, shortages and the specs of agents.
+pub(crate) type Devices = Tag<19, 11>;
 
 /// The first byte of a tag.
 pub(super) const MARKER: u8 = 0xFF;

@@ -106,6 +106,9 @@ impl Missing<'_> {
             Self::Feature(name @ C::HOST_DIRS) => {
                 (name, "start an agent, or `sandkeeper dev`, with `--runtime oci --host-dir NAME=PATH`")
             }
+            Self::Feature(name @ C::DEVICES) => {
+                (name, "start an agent, or `sandkeeper dev`, with `--runtime oci --device-kind KIND`")
+            }
             Self::Feature(name) => (name, "upgrade the agents"),
             Self::ImageFor(name) => (name, "set an image, because only containers have it"),
         };
@@ -263,6 +266,7 @@ impl Capabilities {
             (needs.save_memory.is_some(), Self::SAVE_MEMORY),
             (needs.image_mounts.is_some(), Self::IMAGE_MOUNTS),
             (needs.host_mounts.is_some(), Self::HOST_DIRS),
+            (needs.devices.is_some(), Self::DEVICES),
             (needs.no_activity.is_some(), Self::ACTIVITY_CONTROLS),
             (needs.keep_files.is_some() && !has_disk, Self::KEEP_LAYERS),
             (needs.idle_cpu.is_some(), Self::IDLE_CPU),

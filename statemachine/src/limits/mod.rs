@@ -1,5 +1,6 @@
 //! Limits on requests, each with its rationale. All are checked before anything is decided.
 
+mod devices;
 pub(crate) mod job;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -14,6 +15,7 @@ pub use crate::access::{MAX_JOIN_TTL_NANOS, MAX_JOIN_USES};
 use crate::command::CreateSandbox;
 use crate::fleet::agent_spec::AgentSpec;
 use crate::job::JobNeeds;
+pub use crate::spec::devices::{MAX_AGENT_DEVICES, MAX_DEVICE_KINDS, MAX_DEVICE_NAME_BYTES, is_device_name};
 use crate::spec::lifecycle::{Check, Lifecycle};
 use crate::spec::network::{Network, NetworkMode, PortRange};
 use crate::spec::options::SandboxOptions;
@@ -550,6 +552,7 @@ pub fn check_create(create: &CreateSandbox) -> Result<(), Vec<Violation>> {
     check.save_memory(create);
     check.image_mounts(create);
     check.host_mounts(create);
+    check.requested_devices(create);
     check.at_most("exposed_ports", "ports", spec.template.ports.len() as u64, MAX_PORTS as u64);
     check.require(!spec.template.ports.contains(&0), "exposed_ports", "a port must be 1 to 65535");
     let mut ports = spec.template.ports.clone();
@@ -705,6 +708,7 @@ pub fn check_agent(agent: &AgentSpec) -> Result<(), Vec<Violation>> {
     check.at_most("host_dirs", "entries", declared.host_dirs().len() as u64, MAX_HOST_DIRS as u64);
     let most = declared.host_dirs().iter().map(|dir| dir.namespaces.len()).max().unwrap_or(0);
     check.at_most("host_dirs", "namespaces in an entry", most as u64, MAX_HOST_DIR_NAMESPACES as u64);
+    check.offered_devices(agent);
     let networks: BTreeSet<_> = agent.networks.iter().collect();
     let distinct = !networks.is_empty() && networks.len() == agent.networks.len();
     check.require(distinct, "networks", "must list at least one network, without duplicates");

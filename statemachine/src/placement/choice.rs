@@ -1,5 +1,5 @@
-//! Chooses among the agents that fit: responsive ones first, then the one with the volumes, then those with the image,
-//! and then by the leader's [`Placement`].
+//! Chooses among the agents that fit: responsive ones first, then those that are not busy, then the one with the volumes,
+//! then those with the image, and then by the leader's [`Placement`].
 
 use super::constraints::Constraints;
 use super::fit::{fit, fits_when_empty};
@@ -105,11 +105,13 @@ pub(crate) fn place<'a>(
 ) -> Option<&'a Agent> {
     let is_allowed = |agent: &Agent| Some(&agent.spec.agent_id) != refused_by;
     let best = choose(state, shape, preferred, &is_allowed)?;
-    if preferred.constraints.is_responsive(best) {
-        return Some(best);
-    }
     let is_responsive = |agent: &Agent| is_allowed(agent) && preferred.constraints.is_responsive(agent);
-    choose(state, shape, preferred, &is_responsive)
+    let is_calm = |agent: &Agent| is_responsive(agent) && !preferred.constraints.is_busy(agent);
+    let best_of = |is_wanted: &dyn Fn(&Agent) -> bool| {
+        if is_wanted(best) { Some(best) } else { choose(state, shape, preferred, is_wanted) }
+    };
+    best_of(&is_calm)
+        .or_else(|| best_of(&is_responsive))
         .or_else(|| preferred.accepts_silent(state, shape).then_some(best))
 }
 
@@ -181,7 +183,12 @@ fn choose_among<'a, 'i>(
         .filter(|agent| agent.spec.pool == shape.pool && is_allowed(agent))
         .filter(|agent| fit(state, agent, shape, constraints).is_ok())
         .min_by_key(|agent| {
-            (!constraints.is_responsive(agent), lacks_image(&agent.spec.agent_id), preferred.rank(agent))
+            (
+                !constraints.is_responsive(agent),
+                constraints.is_busy(agent),
+                lacks_image(&agent.spec.agent_id),
+                preferred.rank(agent),
+            )
         })
 }
 

@@ -1,11 +1,15 @@
 //! What rules out an agent beyond the state: silence, capacity that is reserved or held, and access to the volume store.
 
+use smol_str::SmolStr;
+
 use super::ports::{connect, connectable};
 use super::volumes::{self, VolumeSpace};
 use crate::context::{DecisionContext, Hold, Reservations, StoreStatus};
 use crate::fleet::capabilities::Capabilities;
+use crate::spec::devices::{DeviceRequest, kind_of};
 use crate::spec::shared_spec::Shape;
 use crate::state::{Agent, Phase, Sandbox, State, Volume};
+use crate::values::resources::Capacity;
 
 /// The most moves for which one agent keeps capacity. This bounds the cost of checking that agent.
 const MAX_RESERVATIONS: usize = 32;
@@ -65,11 +69,12 @@ impl<'a> Constraints<'a> {
         let hold = all.holds.get(&shape.pool).filter(|hold| hold.agent == agent.spec.agent_id)?;
         let holder = hold.holder(state)?;
         let size = |shape: &Shape| {
-            let taken = agent.spec.taken_by(shape.resources);
-            [taken.cpu_millis, taken.memory_bytes, volumes::missing(state, agent, shape).bytes]
+            let taken = agent.spec.reserved_by(shape);
+            let devices = shape.devices().iter().map(|request| u64::from(request.count)).sum();
+            [taken.cpu_millis, taken.memory_bytes, volumes::missing(state, agent, shape).bytes, devices]
         };
         let is_smaller =
-            size(shape).into_iter().zip(size(&holder.spec.template.shape())).any(|(own, held)| own < held);
+            size(shape).into_iter().zip(size(&state.shape_of(&holder.spec))).any(|(own, held)| own < held);
         let owner = volumes::volumes(state, shape).find_map(|volume| volume.holder.as_ref());
         let is_promised =
             all.moves.get(&hold.agent).zip(owner).is_some_and(|(moves, owner)| moves.contains(owner));
@@ -79,6 +84,11 @@ impl<'a> Constraints<'a> {
     /// Whether the leader hears from the agent. The state learns of a loss only seconds later.
     pub(super) fn is_responsive(self, agent: &Agent) -> bool {
         self.context.is_none_or(|context| context.is_responsive(&agent.spec.agent_id))
+    }
+
+    /// Whether the agent is overcommitted, and its real use is high.
+    pub(super) fn is_busy(self, agent: &Agent) -> bool {
+        self.context.is_some_and(|context| context.is_busy(&agent.spec.agent_id))
     }
 
     /// Whether a drain may stop a sandbox because of this agent's capacity.
@@ -107,14 +117,16 @@ impl<'a> Constraints<'a> {
         {
             let Reserved { agent, volumes: taken } = reserved
                 .get_or_insert_with(|| Reserved { agent: agent.clone(), volumes: VolumeSpace::default() });
-            let shape = sandbox.spec.template.shape();
-            agent.allocated = agent.allocated.plus(agent.allocation_of(shape.resources));
+            let shape = state.shape_of(&sandbox.spec);
+            agent.allocated = agent.allocated.plus(Capacity::of(agent.spec.reserved_by(&shape)));
             // A holder gets the slot of a sandbox that it waits for.
             agent.allocated.slots -= u64::from(!state.is_moving(sandbox));
             if let Ok(mode) = connectable(agent, &shape) {
                 let ports = connect(agent, mode, &shape.ports, &shape.network, 0).ports;
                 agent.ports.extend(ports.iter().map(|published| published.host_port));
             }
+            let devices = kept_devices(agent, shape.devices());
+            agent.held_devices.extend(devices);
             *taken = taken.plus(volumes::missing(state, agent, &shape));
         }
         reserved
@@ -141,4 +153,12 @@ impl<'a> Constraints<'a> {
             StoreStatus::Available
         }
     }
+}
+
+/// The free devices that an agent keeps for a sandbox. While they are too few, it keeps all that could serve.
+fn kept_devices(agent: &Agent, requests: &[DeviceRequest]) -> Vec<SmolStr> {
+    agent.choose_devices(requests).unwrap_or_else(|_| {
+        let could_serve = |name: &&SmolStr| requests.iter().any(|request| request.accepts(kind_of(name)));
+        agent.free_devices().filter(could_serve).cloned().collect()
+    })
 }

@@ -87,11 +87,9 @@ pub(crate) fn fits_without<'a>(
 
 /// Takes a sandbox's allocations off a copy of an agent's record.
 pub(super) fn release(agent: &mut Agent, sandbox: &Sandbox) {
-    for held in sandbox.status.held.iter().filter(|held| held.agent == agent.spec.agent_id) {
-        agent.allocated = agent.allocated.minus(agent.allocation_of(sandbox.spec.template.resources));
-        for published in &held.connection.ports {
-            agent.ports.remove(&published.host_port);
-        }
+    let id = agent.spec.agent_id.clone();
+    for held in sandbox.status.held.iter().filter(|held| held.agent == id) {
+        agent.remove_allocation(held, sandbox.spec.template.resources);
     }
 }
 

@@ -7,7 +7,7 @@ use crate::context::StoreStatus;
 use crate::fleet::capabilities::Missing;
 use crate::spec::shared_spec::Shape;
 use crate::state::{Agent, State};
-use crate::values::resources::Resources;
+use crate::values::resources::{Capacity, Resources};
 
 /// Why an agent cannot take a shape. [`super::Shortage`] counts agents by these reasons.
 #[derive(Clone, Copy)]
@@ -21,6 +21,7 @@ pub(super) enum Misfit {
     Memory,
     Network,
     Ports,
+    Devices,
     NoVolumes,
     Disk,
     Pinned,
@@ -113,23 +114,32 @@ pub(crate) fn fits_when_empty(state: &State, agent: &Agent, shape: &Shape) -> bo
         && matches!(fit_volumes(state, agent, shape, true), Ok(()) | Err(Misfit::Disk))
 }
 
-/// Whether the shape lacks CPU, memory or disk space on the agent only because of its other sandboxes.
+/// Whether the shape lacks CPU, memory, disk space or devices on the agent only because of its other sandboxes.
 pub(crate) fn is_too_full(state: &State, agent: &Agent, shape: &Shape) -> bool {
     matches!(
         fit(state, agent, shape, Constraints::default()),
-        Err(Misfit::Cpu | Misfit::Memory | Misfit::Disk)
+        Err(Misfit::Cpu | Misfit::Memory | Misfit::Disk | Misfit::Devices)
     ) && !volumes::is_pinned_elsewhere(state, agent, shape)
         && fits_when_empty(state, agent, shape)
 }
 
-/// Checks capabilities, slots, CPU, memory and ports, whether or not the agent is schedulable.
+/// Whether the agent could take the shape if it had a free slot.
+pub(crate) fn lacks_only_slots(state: &State, agent: &Agent, shape: &Shape) -> bool {
+    agent.free().slots == 0 && {
+        let with_slots = Agent { allocated: Capacity { slots: 0, ..agent.allocated }, ..agent.clone() };
+        fit(state, &with_slots, shape, Constraints::default()).is_ok()
+    }
+}
+
+/// Checks capabilities, slots, CPU, memory, devices and ports, whether or not the agent is schedulable.
 pub(super) fn check_capacity(agent: &Agent, shape: &Shape) -> Result<(), Misfit> {
     let free = agent.free();
     let total = agent.spec.capacity;
-    let Resources { cpu_millis, memory_bytes } = agent.spec.taken_by(shape.resources);
+    let limits = agent.spec.taken_by(shape.resources);
+    let Resources { cpu_millis, memory_bytes } = agent.spec.reserved_by(shape);
     if let Some(missing) = agent.spec.effective_capabilities().missing(shape) {
         Err(if missing == Missing::Volumes { Misfit::NoVolumes } else { Misfit::Runtime })
-    } else if total.cpu_millis < cpu_millis || total.memory_bytes < memory_bytes {
+    } else if total.cpu_millis < limits.cpu_millis || total.memory_bytes < limits.memory_bytes {
         Err(Misfit::Small)
     } else if free.slots == 0 {
         Err(Misfit::Slots)
@@ -137,6 +147,8 @@ pub(super) fn check_capacity(agent: &Agent, shape: &Shape) -> Result<(), Misfit>
         Err(Misfit::Cpu)
     } else if free.memory_bytes < memory_bytes {
         Err(Misfit::Memory)
+    } else if agent.choose_devices(shape.devices()).is_err() {
+        Err(Misfit::Devices)
     } else {
         match connectable(agent, shape) {
             Ok(_) => Ok(()),
@@ -154,6 +166,7 @@ pub(crate) fn lack_of_capacity(agent: &Agent, shape: &Shape) -> Option<&'static 
         Err(Misfit::Slots) => Some("no free slot"),
         Err(Misfit::Cpu) => Some("insufficient free CPU"),
         Err(Misfit::Memory) => Some("insufficient free memory"),
+        Err(Misfit::Devices) => Some("too few free devices"),
         Err(Misfit::Network) => Some("no support for the sandbox's network"),
         Err(Misfit::Ports) => Some("a port conflict"),
         Ok(())

@@ -5,7 +5,8 @@ use super::fit::fit_beside_reserved;
 use super::ports::{Obstacle, connectable};
 use super::volumes::{self, VolumeSpace};
 use crate::context::StoreStatus;
-use crate::fleet::capabilities::Missing;
+use crate::fleet::capabilities::{Capabilities, Missing};
+use crate::spec::devices::{DeviceRequest, kind_of};
 use crate::spec::shared_spec::Shape;
 use crate::state::{Agent, AgentStatus, State};
 use crate::volume::MAX_PINNED_VOLUMES;
@@ -63,20 +64,8 @@ pub(crate) fn lacks(
     if volumes::erases_files(state, agent, shape) {
         lacks.push("it would erase the sandbox's files, so it needs an upgrade".to_owned());
     }
-    let free = agent.free();
-    let wanted = agent.spec.taken_by(shape.resources);
-    if free.slots == 0 {
-        lacks.push(format!("all {} of its slots are in use", agent.spec.capacity.slots));
-    }
-    if free.cpu_millis < wanted.cpu_millis {
-        lacks.push(format!("insufficient CPU ({}m requested, {}m free)", wanted.cpu_millis, free.cpu_millis));
-    }
-    if free.memory_bytes < wanted.memory_bytes {
-        let mebibytes = |bytes: u64| bytes >> 20;
-        let wanted = wanted.memory_bytes.div_ceil(1 << 20);
-        let free = mebibytes(free.memory_bytes);
-        lacks.push(format!("insufficient memory ({wanted} MiB requested, {free} MiB free)"));
-    }
+    lacks.extend(lacking_capacity(agent, shape));
+    lacks.extend(lacking_devices(state, agent, shape));
     if let Some(volume) = volumes::pinned_elsewhere(state, agent, shape) {
         lacks.push(format!("volume {} is pinned to another agent", volume.name.short()));
     }
@@ -109,6 +98,88 @@ pub(crate) fn lacks(
         StoreStatus::Unavailable(error) => lacks.push(format!("it cannot download volumes: {error}")),
     }
     lacks
+}
+
+/// Describes the slots, CPU and memory that the agent lacks.
+fn lacking_capacity(agent: &Agent, shape: &Shape) -> Vec<String> {
+    let mut lacks = Vec::new();
+    let free = agent.free();
+    let total = agent.spec.capacity;
+    let limits = agent.spec.taken_by(shape.resources);
+    let reserved = agent.spec.reserved_by(shape);
+    if free.slots == 0 {
+        lacks.push(format!("all {} of its slots are in use", total.slots));
+    }
+    let cpu = Amounts {
+        limit: limits.cpu_millis,
+        reserved: reserved.cpu_millis,
+        free: free.cpu_millis,
+        total: total.cpu_millis,
+    };
+    let memory = Amounts {
+        limit: limits.memory_bytes,
+        reserved: reserved.memory_bytes,
+        free: free.memory_bytes,
+        total: total.memory_bytes,
+    };
+    lacks.extend(cpu.lack("CPU", 1, "m"));
+    lacks.extend(memory.lack("memory", 1 << 20, " MiB"));
+    let is_full = free.cpu_millis < reserved.cpu_millis || free.memory_bytes < reserved.memory_bytes;
+    if is_full && shape.overcommit.is_some() && !agent.spec.has_feature(Capabilities::RESERVATIONS) {
+        lacks.push(format!(
+            "it reserves limits in full, because it lacks the capability {:?}",
+            Capabilities::RESERVATIONS
+        ));
+    }
+    lacks
+}
+
+/// What a sandbox needs of one resource, and what an agent has.
+#[derive(Clone, Copy)]
+struct Amounts {
+    limit: u64,
+    reserved: u64,
+    free: u64,
+    total: u64,
+}
+
+impl Amounts {
+    /// Needs are rounded up to the unit and supplies down, so that the two never look equal.
+    fn lack(self, name: &str, unit: u64, suffix: &str) -> Option<String> {
+        let limit = self.limit.div_ceil(unit);
+        let reserved = self.reserved.div_ceil(unit);
+        let free = self.free / unit;
+        let detail = if self.free >= self.reserved && self.total >= self.limit {
+            return None;
+        } else if self.reserved == self.limit {
+            format!("{limit}{suffix} requested, {free}{suffix} free")
+        } else if self.total < self.limit {
+            format!("a limit of {limit}{suffix}, {}{suffix} in total", self.total / unit)
+        } else {
+            format!("{reserved}{suffix} to reserve for a limit of {limit}{suffix}, {free}{suffix} free")
+        };
+        Some(format!("insufficient {name} ({detail})"))
+    }
+}
+
+/// Describes the first request for which the agent has too few free devices, and names a sandbox that holds one.
+fn lacking_devices(state: &State, agent: &Agent, shape: &Shape) -> Option<String> {
+    let request = agent.choose_devices(shape.devices()).err()?;
+    let DeviceRequest { kind, count } = request;
+    let mut devices = state.devices_of(agent);
+    devices.retain(|device| !device.is_missing && request.accepts(kind_of(&device.name)));
+    if devices.is_empty() {
+        return Some(format!("it offers no device of the kind {kind}"));
+    }
+    let free = devices.iter().filter(|device| device.holder.is_none()).count();
+    let held = devices
+        .iter()
+        .find_map(|device| Some(format!("; {} holds {}", device.holder?.spec.name, device.name)));
+    Some(format!(
+        "too few free devices of the kind {kind} ({count} requested, {free} of {} free{})",
+        devices.len(),
+        held.unwrap_or_default()
+    ))
 }
 
 /// Describes which requested ports are taken, and by which sandboxes.

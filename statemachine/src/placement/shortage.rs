@@ -43,6 +43,9 @@ pub struct Shortage {
     pub network: usize,
     /// With one of the ports taken, or too few left.
     pub ports: usize,
+    /// With too few free devices, if any.
+    #[serde(with = "tags::Devices")]
+    pub devices: Option<usize>,
     /// That cannot take its volumes. None if no agent fails for that reason.
     #[serde(with = "tags::VolumeShortage")]
     pub volumes: Option<VolumeShortage>,
@@ -88,6 +91,7 @@ impl fmt::Display for Shortage {
             (usize::from(self.held.is_some()), "whose free capacity is held for a larger sandbox"),
             (self.network, "without the requested network"),
             (self.ports, "with a port conflict"),
+            (self.devices.unwrap_or(0), "with too few free devices"),
             (volumes.unsupported, "without support for volumes (an agent needs root for them)"),
             (volumes.disk, "with insufficient free disk capacity"),
             (volumes.pinned, "ruled out because a volume is pinned to another agent"),
@@ -206,6 +210,7 @@ impl Shortage {
             Misfit::Memory => self.memory += 1,
             Misfit::Network => self.network += 1,
             Misfit::Ports => self.ports += 1,
+            Misfit::Devices => *self.devices.get_or_insert(0) += 1,
             Misfit::NoVolumes => self.volumes.get_or_insert_default().unsupported += 1,
             Misfit::Disk => self.volumes.get_or_insert_default().disk += 1,
             Misfit::Pinned => self.volumes.get_or_insert_default().pinned += 1,

@@ -1,5 +1,6 @@
 //! The specification of a sandbox.
 
+pub(crate) mod devices;
 pub(crate) mod host_dirs;
 pub(crate) mod lifecycle;
 pub(crate) mod named_template;
@@ -81,8 +82,9 @@ impl SandboxSpec {
         let hosts =
             self.template.options().host_mounts().iter().flat_map(|mount| [&mount.subdir, &mount.path]);
         let paths = self.template.mounts().iter().map(|mount| &mount.path).chain(images).chain(hosts);
-        (REST + texts.chain(probe).chain(paths).map(String::len).sum::<usize>() + pairs + class + egress)
-            as u64
+        let devices: usize = self.template.options().devices().iter().map(|request| request.kind.len()).sum();
+        let texts: usize = texts.chain(probe).chain(paths).map(String::len).sum();
+        (REST + texts + pairs + class + egress + devices) as u64
     }
 
     /// Records its namespace in its host mounts, where placement reads it. They may come from another's template.

@@ -9,6 +9,7 @@ use smol_str::SmolStr;
 use crate::access::egress_rules::{EgressChange, EgressOptions, EgressRules, is_network};
 use crate::encoding::tags;
 use crate::image_name::ClusterImage;
+use crate::spec::devices::DeviceRequest;
 use crate::spec::host_dirs::HostMount;
 
 /// Optional behaviour of a sandbox. The default selects none of it.
@@ -61,6 +62,9 @@ pub struct SandboxOptions {
     /// Only a reset, a terminate and a new image erase its files.
     #[serde(with = "tags::KeepFiles")]
     pub keep_files: Option<()>,
+    /// The devices that it gets for itself; never an empty list. Read it through [`Self::devices`].
+    #[serde(with = "tags::Devices")]
+    pub devices: Option<Vec<DeviceRequest>>,
     /// The only networks that it may connect to, in CIDR notation. None: all that its agent allows.
     pub egress: Option<Vec<SmolStr>>,
     /// What happens when nobody is connected to it.
@@ -177,6 +181,8 @@ pub struct OptionNeeds {
     pub(crate) host_mounts: Option<()>,
     #[serde(with = "tags::KeepFiles")]
     pub(crate) keep_files: Option<()>,
+    #[serde(with = "tags::Devices")]
+    pub(crate) devices: Option<()>,
     pub(crate) egress: bool,
     pub(crate) idle: Option<IdleAction>,
 }
@@ -200,6 +206,7 @@ impl SandboxOptions {
         no_activity: None,
         host_mounts: None,
         keep_files: None,
+        devices: None,
         egress: None,
         idle: None,
     };
@@ -223,6 +230,7 @@ impl SandboxOptions {
             no_activity: self.no_activity.or(inherited.no_activity),
             host_mounts: self.host_mounts.as_ref().or(inherited.host_mounts.as_ref()).cloned(),
             keep_files: self.keep_files.or(inherited.keep_files),
+            devices: self.devices.as_ref().or(inherited.devices.as_ref()).cloned(),
             egress: inherited.egress.clone(),
             idle: self.idle.or(inherited.idle),
         };
@@ -276,6 +284,16 @@ impl SandboxOptions {
     /// The host directories that it mounts.
     pub fn host_mounts(&self) -> &[HostMount] {
         self.host_mounts.as_deref().unwrap_or_default()
+    }
+
+    /// The devices that it requests.
+    pub fn devices(&self) -> &[DeviceRequest] {
+        self.devices.as_deref().unwrap_or_default()
+    }
+
+    /// The number of its devices, of all kinds.
+    pub(crate) fn device_count(&self) -> u64 {
+        self.devices().iter().map(|request| u64::from(request.count)).sum()
     }
 
     /// Its egress settings other than the allowed networks.
@@ -355,6 +373,7 @@ impl SandboxOptions {
             no_activity: self.no_activity,
             host_mounts: self.host_mounts.as_ref().map(drop),
             keep_files: self.keep_files,
+            devices: self.devices.as_ref().map(drop),
             egress,
             idle,
         })

@@ -10,10 +10,12 @@ use crate::access::egress_rules::EgressChange;
 use crate::encoding::tags;
 use crate::image_name::ClusterImage;
 use crate::job::JobNeeds;
+use crate::spec::devices::DeviceRequest;
 use crate::spec::host_dirs::HostDirNeeds;
 use crate::spec::network::{Network, NetworkMode};
 use crate::spec::options::{ExpiryPolicy, IdleAction, OptionNeeds, SandboxOptions};
 use crate::values::ids::{AgentId, Generation, Label, Revision, SandboxName, Timestamp};
+use crate::values::overcommit::Overcommit;
 use crate::values::resources::Resources;
 use crate::values::text_map::{Labels, TextMap};
 use crate::volume::{Mount, VolumeKind};
@@ -318,7 +320,8 @@ impl SharedSpec {
         spec
     }
 
-    /// Its placement constraints. Sandboxes of one shape share a queue, whatever the order of their ports.
+    /// Its placement constraints. Sandboxes of one shape share a queue, whatever the order of their ports. The shape
+    /// has no overcommit ratios, because those depend on the state.
     pub fn shape(&self) -> Shape {
         let mut ports = self.ports.clone();
         ports.sort_unstable();
@@ -340,6 +343,8 @@ impl SharedSpec {
             kept_files: self.kept_files.as_ref().map(drop),
             layer: self.layer.clone(),
             host_dirs: HostDirNeeds::from_mounts(self.options().host_mounts()),
+            overcommit: None,
+            devices: self.options().devices.as_deref().map(Arc::from),
             agent_selector: self.agent_selector.clone(),
         }
     }
@@ -394,6 +399,12 @@ pub struct Shape {
     /// The host directories that it mounts.
     #[serde(with = "tags::HostDirs")]
     pub host_dirs: Option<Box<HostDirNeeds>>,
+    /// The ratios of its namespace that reduce its reservation.
+    #[serde(with = "tags::Overcommit")]
+    pub overcommit: Option<Overcommit>,
+    /// The devices that it requests.
+    #[serde(with = "tags::Devices")]
+    pub devices: Option<Arc<[DeviceRequest]>>,
     /// Only agents that have all of these labels.
     pub agent_selector: Labels,
 }
@@ -406,6 +417,10 @@ impl Shape {
 
     pub(crate) fn mounts(&self) -> &[Mount] {
         self.volumes.as_deref().unwrap_or_default()
+    }
+
+    pub(crate) fn devices(&self) -> &[DeviceRequest] {
+        self.devices.as_deref().unwrap_or_default()
     }
 
     /// The smallest shape of a pool in sort order.

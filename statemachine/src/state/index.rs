@@ -349,19 +349,14 @@ impl State {
     /// Adds one allocation to an agent's sum, or subtracts it.
     fn charge(&mut self, held: &Held, spec: &SandboxSpec, taken: bool) {
         let id = &held.agent;
-        let ports = held.connection.ports.iter().map(|published| published.host_port);
         let agent = self.agents.get_mut(id).expect("an agent stays in the state while it holds allocations");
         let before = ready_load(agent);
-        let amount = agent.allocation_of(spec.template.resources);
         let was_vacant = agent.is_vacant();
         if taken {
-            agent.allocated = agent.allocated.plus(amount);
-            agent.ports.extend(ports);
+            // The decider has checked that the agent can provide it.
+            agent.add_allocation(held, spec.template.resources);
         } else {
-            agent.allocated = agent.allocated.minus(amount);
-            for port in ports {
-                agent.ports.remove(&port);
-            }
+            agent.remove_allocation(held, spec.template.resources);
         }
         let after = ready_load(agent);
         let pool = agent.spec.pool.clone();
@@ -439,18 +434,9 @@ struct AgentAllocations {
 impl AgentAllocations {
     /// Charges an allocation to the agent. Returns `None` if the agent cannot have provided it.
     fn charge(&mut self, held: &Held, sandbox: &Sandbox, is_live: bool) -> Option<()> {
-        let agent = &mut self.agent;
-        agent.live += u64::from(is_live);
-        agent.allocated =
-            agent.allocated.checked_plus(agent.allocation_of(sandbox.spec.template.resources))?;
+        self.agent.live += u64::from(is_live);
         self.held.push((sandbox.id.clone(), held.generation));
-        for published in &held.connection.ports {
-            let duplicate = agent.ports.insert(published.host_port);
-            if duplicate.is_some() {
-                return None;
-            }
-        }
-        Some(())
+        self.agent.add_allocation(held, sandbox.spec.template.resources).then_some(())
     }
 }
 

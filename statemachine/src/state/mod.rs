@@ -44,6 +44,7 @@ pub use digest::hashed::Hashed;
 pub use drain::Drain;
 pub(crate) use drain::Leave;
 pub use fleet::agent::{Agent, AgentStatus};
+pub use fleet::devices::AgentDevice;
 pub use fleet::mass_loss::TOGETHER_NANOS;
 pub use fleet::pool_demand::PoolDemand;
 use imbl::{OrdMap, OrdSet};
@@ -128,8 +129,8 @@ pub struct State {
     queues: OrdMap<QueueKey, Queue>,
     /// The queue of each waiting sandbox with volumes. It changes with the volumes.
     queue_keys: OrdMap<SandboxId, Arc<QueueKey>>,
-    /// The sum of the queues of each pool.
-    waiting_demand: OrdMap<Label, Capacity>,
+    /// The number of sandboxes in the queues of each pool.
+    waiting_counts: OrdMap<Label, usize>,
     quota_queues: OrdMap<Label, QuotaQueue>,
     waiting_for_quota: u64,
     /// The sandboxes of jobs that are not PENDING, by namespace.
@@ -396,7 +397,7 @@ impl State {
     /// The earliest time at which [`crate::Command::Housekeeping`] may have work. It is the time of the last event if a
     /// command left work unfinished, or if a sandbox is waiting for its quota or in a pool with a free slot.
     pub fn next_deadline(&self) -> Option<Timestamp> {
-        let may_fit = || self.waiting_demand.keys().any(|pool| self.ready.contains_key(pool));
+        let may_fit = || self.waiting_counts.keys().any(|pool| self.ready.contains_key(pool));
         if !self.unsettled.is_empty() || self.waiting_for_quota > 0 || may_fit() {
             return Some(self.last_time);
         }

@@ -2,6 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::encoding::tags;
+use crate::spec::shared_spec::SharedSpec;
 use crate::values::resources::Resources;
 
 /// The terms of a sandbox's wait. The default is a plain wait for capacity, and is not stored.
@@ -25,8 +27,19 @@ pub(crate) struct Need {
     /// A sandbox that is started again counts as a sandbox already.
     pub is_new: bool,
     pub resources: Resources,
+    /// The number of its devices, unless that is 0.
+    #[serde(with = "tags::Devices")]
+    pub devices: Option<u64>,
     /// The sizes of the volumes that were created with a new sandbox.
     pub storage_bytes: u64,
+}
+
+impl Need {
+    /// What an existing sandbox with this spec needs in order to start again.
+    pub(crate) fn to_start(spec: &SharedSpec) -> Self {
+        let devices = Some(spec.options().device_count()).filter(|count| *count > 0);
+        Self { is_new: false, resources: spec.resources, devices, storage_bytes: 0 }
+    }
 }
 
 /// How a request is undone if it waits in vain.

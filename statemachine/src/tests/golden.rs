@@ -61,6 +61,7 @@ pub fn every_kind() -> Entry {
     spec.request_id = RequestId::Uuid(Uuid::from_u128(0x67e5_5044_10b1_426f_9247_bb68_0e5f_e0c8));
     let labels = Labels::from([("tier".to_string(), "front".to_string())]);
     let created = SandboxCreated {
+        reservation: None,
         spec: spec.clone(),
         labels: labels.clone(),
         expire_time: Some(Timestamp(1_700_000_000_000_000_000)),
@@ -82,6 +83,7 @@ pub fn every_kind() -> Entry {
     let update = SandboxUpdate {
         ttl: None,
         resources: None,
+        reservation: None,
         image: None,
         keep_files: None,
         envs: None,
@@ -103,8 +105,8 @@ pub fn every_kind() -> Entry {
         EventKind::SandboxCreated(Box::new(created)),
         EventKind::SandboxCreated(Box::new(with_command)),
         EventKind::SandboxCreated(Box::new(with_tcp)),
-        EventKind::SandboxAllocated { generation: 1, connection: bridged },
-        EventKind::SandboxAllocated { generation: 2, connection: alone },
+        EventKind::SandboxAllocated { generation: 1, allotment: None, connection: bridged },
+        EventKind::SandboxAllocated { generation: 2, allotment: None, connection: alone },
         EventKind::SandboxRunning { generation: 1, endpoints: vec!["10.0.0.1:80".into()] },
         EventKind::SandboxFailed { released: Some(1), exit_code: Some(-9) },
         EventKind::SandboxFailed { released: None, exit_code: None },

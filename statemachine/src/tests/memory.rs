@@ -69,13 +69,19 @@ impl Follower {
             expire_time,
             failure_policy,
             recovery_timeout_seconds,
+            reservation: None,
             wait_until,
         };
         let kind = EventKind::SandboxCreated(Box::new(created));
         self.push(Subject { volume: None, sandbox: sandbox.clone(), agent: None }, request, 0, kind);
         let subject = Subject { volume: None, sandbox, agent };
         let connection = Connection { mode: NetworkMode::Host, ports: Box::default() };
-        self.push(subject.clone(), None, 0, EventKind::SandboxAllocated { generation: 1, connection });
+        self.push(
+            subject.clone(),
+            None,
+            0,
+            EventKind::SandboxAllocated { generation: 1, allotment: None, connection },
+        );
         self.apply();
         subject
     }

@@ -377,6 +377,7 @@ fn update(words: &Words) -> SandboxUpdate {
     SandboxUpdate {
         ttl: None,
         resources: None,
+        reservation: None,
         image: None,
         keep_files: None,
         envs: None,

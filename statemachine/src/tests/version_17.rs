@@ -20,8 +20,12 @@ fn assert_tail<T: Debug + PartialEq + Serialize + DeserializeOwned>(value: &T, t
 
 #[test]
 fn the_event_of_a_wait_keeps_its_bytes() {
-    let need =
-        Need { is_new: true, resources: Resources { cpu_millis: 2, memory_bytes: 3 }, storage_bytes: 5 };
+    let need = Need {
+        is_new: true,
+        resources: Resources { cpu_millis: 2, memory_bytes: 3 },
+        devices: None,
+        storage_bytes: 5,
+    };
     for (quota, undo, until, bytes) in [
         (Some(need), Some(Undo::Remove), Some(Timestamp(4)), "2c 0101020305 0100 0108"),
         (None, Some(Undo::Stop), None, "2c 00 0101 00"),

@@ -21,6 +21,7 @@ pub struct Around {
     pub store_access: BTreeMap<AgentId, StoreStatus>,
     pub reservations: Reservations,
     pub disconnected: BTreeSet<AgentId>,
+    pub busy: BTreeSet<AgentId>,
 }
 
 impl DecisionContext for Around {
@@ -43,6 +44,10 @@ impl DecisionContext for Around {
 
     fn is_connected(&self, agent: &AgentId) -> bool {
         !self.disconnected.contains(agent)
+    }
+
+    fn is_busy(&self, agent: &AgentId) -> bool {
+        self.busy.contains(agent)
     }
 
     fn progress_of(&self, sandbox: &SandboxId) -> Option<String> {

@@ -1,5 +1,7 @@
 //! The plain values that all other modules build on: identifiers, amounts and string maps.
 
+pub(crate) mod allotment;
 pub(crate) mod ids;
+pub(crate) mod overcommit;
 pub(crate) mod resources;
 pub(crate) mod text_map;

@@ -1,6 +1,6 @@
-//! Enforces grants when a sandbox is created.
+//! Enforces grants when a sandbox is created, or gets devices again.
 
-use crate::access::Isolation;
+use crate::access::{Isolation, Principal};
 use crate::draft::Draft;
 use crate::rejection::Rejection;
 use crate::spec::SandboxSpec;
@@ -35,15 +35,35 @@ impl Draft {
             None
         };
         if let Some((what, grant, instead)) = missing {
-            return Err(Rejection::PermissionDenied(format!(
-                "{what} needs the grant `{grant}`, and {principal} lacks it; {instead}, or ask an admin for a token \
-                 with `--grant {grant}`"
-            )));
+            return Err(denial(principal, what, grant, instead));
         }
+        self.require_grant_for_devices(template)?;
         // A fork keeps the isolation of its source.
         if isolation > template.isolation {
             spec.template_mut().isolation = isolation;
         }
         Ok(())
     }
+
+    /// Rejects a command that would give devices to a new generation, if the caller lacks the grant.
+    pub(in crate::decide) fn require_grant_for_devices(&self, spec: &SharedSpec) -> Result<(), Rejection> {
+        match &self.principal {
+            Some(principal) if spec.options().devices.is_some() && !principal.may_use_devices() => {
+                Err(denial(
+                    principal,
+                    "a sandbox with devices",
+                    "devices",
+                    "use a sandbox or template without devices",
+                ))
+            }
+            _ => Ok(()),
+        }
+    }
+}
+
+fn denial(principal: &Principal, what: &str, grant: &str, instead: &str) -> Rejection {
+    Rejection::PermissionDenied(format!(
+        "{what} needs the grant `{grant}`, and {principal} lacks it; {instead}, or ask an admin for a token with \
+         `--grant {grant}`"
+    ))
 }

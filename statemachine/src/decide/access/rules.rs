@@ -17,6 +17,7 @@ use crate::spec::shared_spec::RunLimit;
 use crate::spec::{RUNTIME_CLASS_LABEL, SandboxSpec};
 use crate::state::Sandbox;
 use crate::values::ids::{Label, Timestamp};
+use crate::values::overcommit::{OVERCOMMIT_MILLIS, Overcommit};
 use crate::volume::{MAX_VOLUME_BYTES, MIN_VOLUME_BYTES, OwnedVolume, VolumeKind};
 
 impl Draft {
@@ -215,6 +216,15 @@ pub(super) fn check_rules(rules: &SandboxRules) -> Result<(), Rejection> {
                 format!("rules.{kind}.{field}"),
                 format!("must {rule}, is {}", format(value)),
             ));
+        }
+    }
+    let Overcommit { cpu_millis, memory_millis } = rules.overcommit.unwrap_or_default();
+    for (field, ratio) in
+        [("rules.cpu_overcommit_millis", cpu_millis), ("rules.memory_overcommit_millis", memory_millis)]
+    {
+        if let Some(ratio) = ratio.filter(|ratio| !OVERCOMMIT_MILLIS.contains(ratio)) {
+            let ratio = f64::from(ratio) / 1000.0;
+            violations.push(Violation::new(field, format!("must be a ratio from 1 to 1000, is {ratio}")));
         }
     }
     if rules.max_build_disk_bytes.is_some_and(|max| max < 1 << 20) {

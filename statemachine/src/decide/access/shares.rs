@@ -60,7 +60,7 @@ impl Draft {
         let state = self.state();
         let shared = MAX_WAITING_SHAPES - MAX_WAITING_SHAPES / 8;
         state.queue_count() < shared / 2
-            || state.queued_alike(&spec.template.shape()) > 0
+            || state.queued_alike(&state.shape_of(spec)) > 0
             || state.queue_count() + state.queues_with(&spec.name.namespace) < shared
     }
 

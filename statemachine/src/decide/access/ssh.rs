@@ -5,8 +5,8 @@ use std::fmt::Write as _;
 use sandkeeper_vocabulary::labels::SSH_KEY;
 
 use crate::access::{
-    AccessEvent, Credential, Grants, Quota, QuotaChange, Role, SshCommand, SshEvent, SshHostKey, SshKey,
-    SshKeyId, SshKeyOrigin, SshPublicKey, Usage,
+    AccessEvent, Credential, Grants, Principal, Quota, QuotaChange, Role, SshCommand, SshEvent, SshHostKey,
+    SshKey, SshKeyId, SshKeyOrigin, SshPublicKey, Usage,
 };
 use crate::decide::Outcome;
 use crate::draft::{Cause, Draft};
@@ -14,7 +14,7 @@ use crate::limits::{MAX_SSH_COMMENT_BYTES, MAX_SSH_KEYS, MAX_SSH_KEYS_PER_NAMESP
 use crate::rejection::Rejection;
 use crate::state::State;
 use crate::values::ids::{Label, Timestamp};
-use crate::version::DERIVED_ACCESS_SINCE;
+use crate::version::{DERIVED_ACCESS_SINCE, DEVICES_SINCE};
 
 /// The most expired keys that one add deletes. More than one, so that the table shrinks.
 const PRUNED_PER_ADD: usize = 8;
@@ -65,7 +65,13 @@ impl Draft {
                 }
             },
         };
-        let grants = caller.map_or(Grants::ALL, |caller| caller.grants);
+        // An admin has `devices` by its role, which a key does not inherit.
+        let has_devices =
+            state.cluster_version() >= DEVICES_SINCE && caller.is_none_or(Principal::may_use_devices);
+        let grants = Grants {
+            devices: has_devices.then_some(()),
+            ..caller.map_or(Grants::ALL, |caller| caller.grants)
+        };
         // Admins and operators can enter every box anyway, so they may vouch for a key.
         let is_verified = is_signed || caller.is_none_or(|caller| caller.role != Role::User);
         let is_recorded = origin != SshKeyOrigin::Admin && state.cluster_version() >= DERIVED_ACCESS_SINCE;
@@ -242,6 +248,7 @@ impl Draft {
                 sandboxes: quota.sandboxes.map(Some),
                 cpu_millis: quota.cpu_millis.map(Some),
                 memory_bytes: quota.memory_bytes.map(Some),
+                devices: quota.devices.map(Some),
                 storage_bytes: quota.storage_bytes.map(Some),
             };
             self.set_quota(cause, &namespace, change)?;

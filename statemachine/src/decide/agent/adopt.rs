@@ -167,7 +167,8 @@ impl Draft {
         let mut spec = self.state().resolve_runtime_class(&spec, &labels).map_err(|why| why.to_string())?;
         spec.bind_host_mounts();
         let record = self.state().agent(agent);
-        if let Some(lack) = record.and_then(|record| lack_of_capacity(record, &spec.template.shape())) {
+        let shape = self.state().shape_of(&spec);
+        if let Some(lack) = record.and_then(|record| lack_of_capacity(record, &shape)) {
             return Err(format!(
                 "agent {agent} has {lack}; terminate some of its sandboxes or increase its capacity"
             ));
@@ -179,6 +180,7 @@ impl Draft {
             expire_time: None,
             failure_policy: FailurePolicy::Manual,
             recovery_timeout_seconds: DEFAULT_RECOVERY_TIMEOUT_SECONDS,
+            reservation: None,
             wait_until: None,
         }));
         self.push(cause, subject, 0, kind, format!("adopted: already running on agent {agent}"));

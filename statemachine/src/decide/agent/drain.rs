@@ -147,7 +147,7 @@ impl Draft {
         if !is_overdue && self.state().awaits_commit(sandbox) {
             return;
         }
-        let shape = sandbox.spec.template.shape();
+        let shape = self.state().shape_of(&sandbox.spec);
         let has_store =
             || self.state().volume_store().is_some() && context.store_status(agent) == StoreStatus::Available;
         let may_move = !budget.full.contains(&shape)
@@ -208,7 +208,7 @@ impl Draft {
     /// Terminates the warm instances that keep a sandbox from moving. It keeps running until they are gone.
     fn evict_for_move(&mut self, sandbox: &Sandbox, budget: &mut DrainBudget, context: &dyn DecisionContext) {
         let state = self.state();
-        let shape = sandbox.spec.template.shape();
+        let shape = self.state().shape_of(&sandbox.spec);
         if !state.has_warm_instances() || budget.checks == 0 {
             return;
         }
@@ -237,7 +237,7 @@ impl Draft {
         let mut checks = MAX_PLACEMENT_CHECKS;
         for sandbox in state.moving_sandboxes() {
             let old = known.get(&sandbox.id).copied();
-            let shape = sandbox.spec.template.shape();
+            let shape = self.state().shape_of(&sandbox.spec);
             // Every placement has left capacity for it, so the other reservations need no check.
             let none = Reservations::default();
             if place_on(state, old, &shape, self.preference_for_move(sandbox, &none, context), None).is_none()
@@ -261,7 +261,7 @@ impl Draft {
         context: &dyn DecisionContext,
     ) -> Option<AgentId> {
         let state = self.state();
-        let shape = sandbox.spec.template.shape();
+        let shape = self.state().shape_of(&sandbox.spec);
         *checks = checks.checked_sub(state.ready_count(&shape.pool))?.saturating_sub(reservations.count());
         let preferred = self.preference_for_move(sandbox, reservations, context);
         place(state, &shape, preferred, None).map(|agent| agent.spec.agent_id.clone())

@@ -93,6 +93,11 @@ impl Draft {
                         "declared its capabilities"
                     }
                 }
+                (true, true)
+                    if *spec == (AgentSpec { devices: spec.devices.clone(), ..(*known.spec).clone() }) =>
+                {
+                    "changed its devices"
+                }
                 (true, true) => "changed its configuration",
             };
             let reason = reason.to_owned();

@@ -150,6 +150,7 @@ impl Draft {
         self.resolve_image_mounts(&mut spec, &[])?;
         spec.bind_host_mounts();
         self.confine(&mut spec)?;
+        self.require_offered_devices(&spec.template)?;
         self.govern(&mut spec)?;
         self.check_new_record(cause, &spec, &create.labels)?;
         self.admit(&mut spec, create.expiry).map(|expire_time| (spec, expire_time))
@@ -199,7 +200,7 @@ impl Draft {
     ) -> Result<SandboxId, Rejection> {
         let (ref spec, mut expire_time) = self.checked_new_spec(cause, create, mounts)?;
         let created = self.next_time();
-        let shape = spec.template.shape();
+        let shape = self.state().shape_of(spec);
         let quota_wait = self.quota_wait_of(create, &spec.template)?;
         let quota = quota_wait.as_ref().map(|wait| wait.need);
         let queue = create.queue.filter(|timeout| *timeout > 0);
@@ -276,8 +277,12 @@ impl Draft {
         let first = cause.next_event(subject.clone(), 0, kind, reason);
         if let Some(agent) = agent {
             let subject = Subject { agent: Some(agent.spec.agent_id.clone()), ..subject };
-            let second =
-                cause.next_event(subject, revision, allocated(agent, spec, 1, revision), String::new());
+            let second = cause.next_event(
+                subject,
+                revision,
+                allocated(agent, spec, &shape, 1, revision),
+                String::new(),
+            );
             self.push_all([first, second]);
         } else if quota.is_some() || queue.is_some() {
             let kind = EventKind::SandboxQueued {
@@ -319,7 +324,15 @@ impl SandboxCreated {
     ) -> Box<Self> {
         let CreateSandbox { failure_policy, recovery_timeout_seconds, .. } = *create;
         let labels = create.labels.clone();
-        Box::new(Self { spec, labels, expire_time, failure_policy, recovery_timeout_seconds, wait_until })
+        Box::new(Self {
+            spec,
+            labels,
+            expire_time,
+            failure_policy,
+            recovery_timeout_seconds,
+            reservation: None,
+            wait_until,
+        })
     }
 }
 

@@ -3,6 +3,7 @@
 //! The query goes to the leader as a command that changes nothing. Only the leader has the agents' unreplicated
 //! reports, and a response without events is linearizable in the same way as a rejection.
 
+mod capacity;
 mod volumes;
 
 use sandkeeper_vocabulary::nanos::SECOND;
@@ -62,7 +63,7 @@ impl Draft {
     ) -> Result<Outcome, Rejection> {
         let sandbox = self.target(&Target { sandbox: wanted.clone(), expected_revision: None })?;
         let state = self.state();
-        let shape = sandbox.spec.template.shape();
+        let shape = state.shape_of(&sandbox.spec);
         let waits = sandbox.status.phase == Phase::Pending && sandbox.status.quota_need().is_none();
         let mut agents = Vec::new();
         // What an agent lacks shows what other namespaces use. So does the place in a queue without turns.
@@ -101,6 +102,13 @@ impl Draft {
             Phase::Failed => failed(state, &sandbox),
             Phase::Lost => lost(state, &sandbox),
         };
+        if matches!(sandbox.status.phase, Phase::Allocated | Phase::Running) {
+            diagnosis.add_allotment(&sandbox);
+        }
+        // A sandbox that still has an allocation waits for that slot.
+        if waits && sees_all && sandbox.status.held.is_empty() {
+            diagnosis.add_lack_of_slots(state, &shape);
+        }
         if waits {
             diagnosis.summary.extend(self.about_hold(&sandbox, context));
         }
@@ -262,7 +270,7 @@ fn draining(state: &State, sandbox: &Sandbox, context: &dyn DecisionContext) -> 
     let constraints = Constraints::new(context).for_move(state, sandbox);
     let error = match context.store_status(agent) {
         StoreStatus::Unavailable(error) => error,
-        _ if waits_for_store(state, &sandbox.spec.template.shape(), constraints) => {
+        _ if waits_for_store(state, &state.shape_of(&sandbox.spec), constraints) => {
             "no agent with capacity can use the volume store (see `sandkeeper agents list`)".to_owned()
         }
         _ => {

@@ -12,6 +12,7 @@ use crate::fleet::capabilities::Capabilities;
 use crate::limits::{check_grace, check_update};
 use crate::placement::{Preference, any_fits_after, place};
 use crate::rejection::Rejection;
+use crate::spec::FailurePolicy;
 use crate::spec::options::IdleAction;
 use crate::spec::shared_spec::SharedSpec;
 use crate::state::{Agent, Phase, RootFiles, Sandbox};
@@ -60,6 +61,13 @@ impl Draft {
         check_not_terminating(&sandbox)?;
         let expire_time = self.updated_expiry(&sandbox, update)?;
         let resources = update.resources.map_or(Ok(None), |asked| self.new_size(&sandbox, asked, context))?;
+        let reservation = resources.and_then(|limits| self.reservation_after_resize(&sandbox, limits));
+        if update.failure_policy == Some(FailurePolicy::AutoRecreate)
+            && sandbox.status.failure_policy == FailurePolicy::Manual
+        {
+            // The leader would start the next generation on the caller's behalf.
+            self.require_grant_for_devices(&sandbox.spec.template)?;
+        }
         let status = &sandbox.status;
         if let Some(principal) = &self.principal
             && (update.envs.is_some() || update.image.is_some())
@@ -74,8 +82,16 @@ impl Draft {
             self.check_always_keepable(&sandbox)?;
         }
         // From here on it is the update that the event records, with the caller's values resolved.
-        let update =
-            &SandboxUpdate { expire_time, ttl: None, resources, image, labels, keep_files, ..update.clone() };
+        let update = &SandboxUpdate {
+            expire_time,
+            ttl: None,
+            resources,
+            reservation,
+            image,
+            labels,
+            keep_files,
+            ..update.clone()
+        };
         let old = &*sandbox.spec.template;
         if let Some(Some(policy)) = update.on_expiry {
             if old.is_one_off() {
@@ -174,6 +190,7 @@ impl Draft {
         context: &mut dyn DecisionContext,
     ) -> Result<Outcome, Rejection> {
         let sandbox = self.owned_target(target)?;
+        self.require_grant_for_devices(&sandbox.spec.template)?;
         let waits_for_layer = sandbox.status.phase == Phase::Pending && sandbox.has_uncopied_layer();
         if (sandbox.status.is_stopped() || waits_for_layer) && self.state().has_kept_files(&sandbox) {
             return self.attempt(|draft| {
@@ -242,7 +259,7 @@ impl Draft {
 
     /// Whether no agent has capacity now, and a queued sandbox would take the capacity that this one frees.
     fn would_lose_capacity_to_queue(&self, sandbox: &Sandbox, context: &dyn DecisionContext) -> bool {
-        let shape = sandbox.spec.template.shape();
+        let shape = self.state().shape_of(&sandbox.spec);
         let state = self.state();
         let Some(holder) = sandbox.holder().and_then(|agent| state.agent(agent)) else { return false };
         // Try the indexed lookup first: there may be as many shapes as waiting sandboxes.

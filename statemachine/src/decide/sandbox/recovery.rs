@@ -96,7 +96,7 @@ impl Draft {
     ) {
         // The decision may have changed what it needs of an agent.
         let Some(sandbox) = self.state().sandbox(&sandbox.id).cloned() else { return };
-        let shape = sandbox.spec.template.shape();
+        let shape = self.state().shape_of(&sandbox.spec);
         if sandbox.status.quota_need().is_some() || self.state().queue_length(&shape) != 1 {
             return;
         }

@@ -268,7 +268,7 @@ impl Draft {
         let unreleased = (!has_volumes).then_some(generation);
         let preferred = Preference::new(context, &sandbox.spec.template).after(sandbox.status.refusals);
         let refused_by = sandbox.status.agent.as_ref();
-        let elsewhere = place(self.state(), &sandbox.spec.template.shape(), preferred, refused_by);
+        let elsewhere = place(self.state(), &self.state().shape_of(&sandbox.spec), preferred, refused_by);
         let elsewhere = elsewhere.map(|agent| agent.spec.agent_id.clone());
         // Only a STRONG create that never ran has a caller waiting for it.
         if elsewhere.is_none() && sandbox.spec.mode == Mode::Strong && !sandbox.status.ever_ran {

@@ -5,6 +5,7 @@ use crate::context::DecisionContext;
 use crate::draft::{Cause, Draft};
 use crate::fleet::capabilities::Capabilities;
 use crate::rejection::Rejection;
+use crate::spec::shared_spec::Shape;
 use crate::state::{Agent, Phase, RootFiles, Sandbox};
 use crate::values::resources::Resources;
 use crate::volume::{VolumeEvent, format_size, machine_volume_bytes};
@@ -45,13 +46,28 @@ impl Draft {
             }
             (Phase::Stopped | Phase::Failed, _) if status.held.is_empty() => None,
             (Phase::Running, Some(agent)) if status.held.len() == 1 => {
-                obstacle_on(agent, sandbox, new, context)
+                obstacle_on(agent, sandbox, &self.resized_shape(sandbox, new), context)
             }
             (phase, _) => Some(format!("it is {}; wait until it is running or stopped", phase.as_str())),
         };
         let refused =
             |why| Rejection::FailedPrecondition(format!("cannot resize {}: {why}", sandbox.spec.name));
         obstacle.map_or(Ok(Some(new)), |why| Err(refused(why)))
+    }
+
+    /// What the allocation of a sandbox reserves of its new limits. None: all of them, or it has no allocation.
+    pub(in crate::decide) fn reservation_after_resize(
+        &self,
+        sandbox: &Sandbox,
+        new: Resources,
+    ) -> Option<Resources> {
+        self.state().agent(sandbox.holder()?)?.spec.reservation_for(&self.resized_shape(sandbox, new))
+    }
+
+    fn resized_shape(&self, sandbox: &Sandbox, new: Resources) -> Shape {
+        let mut spec = (*sandbox.spec).clone();
+        spec.template_mut().resources = new;
+        self.state().shape_of(&spec)
     }
 
     /// Enlarges the machine volume of a container, so that it can still be saved with these limits.
@@ -94,16 +110,16 @@ impl Draft {
     }
 }
 
-/// Why a running sandbox cannot get the limits `new` on its agent.
+/// Why a running sandbox cannot get the limits of `resized` on its agent.
 fn obstacle_on(
     agent: &Agent,
     sandbox: &Sandbox,
-    new: Resources,
+    resized: &Shape,
     context: &dyn DecisionContext,
 ) -> Option<String> {
     let spec = &sandbox.spec.template;
     let id = &agent.spec.agent_id;
-    let free = agent.free();
+    let new = resized.resources;
     // A stop terminates a sandbox without volumes.
     let advice = if agent.spec.effective_capabilities().offers(Capabilities::KEEP_FILES, &spec.shape()) {
         "stop it with --keep-files, resize it, and start it again"
@@ -112,10 +128,7 @@ fn obstacle_on(
     } else {
         "stop it, resize it, and start it again"
     };
-    let most = Resources {
-        cpu_millis: free.cpu_millis + spec.resources.cpu_millis,
-        memory_bytes: free.memory_bytes + spec.resources.memory_bytes,
-    };
+    let most = largest_limits(agent, sandbox, resized);
     Some(if !agent.spec.effective_capabilities().offers(Capabilities::RESIZE, &spec.shape()) {
         format!(
             "only a container of the runtime `oci` with control groups is resized while it runs; {advice}"
@@ -133,4 +146,21 @@ fn obstacle_on(
     } else {
         return None;
     })
+}
+
+/// The largest limits that fit into the agent's total, and whose reservation fits beside its other sandboxes.
+fn largest_limits(agent: &Agent, sandbox: &Sandbox, resized: &Shape) -> Resources {
+    let old = sandbox.spec.template.resources;
+    let reserved = sandbox.reservation().unwrap_or(old);
+    let free = agent.free();
+    let total = agent.spec.capacity;
+    let most = agent.spec.ratios_for(resized).largest_limits(Resources {
+        cpu_millis: free.cpu_millis + reserved.cpu_millis,
+        memory_bytes: free.memory_bytes + reserved.memory_bytes,
+    });
+    // An agent may have returned with less capacity than a limit that stays as it is.
+    Resources {
+        cpu_millis: most.cpu_millis.min(total.cpu_millis.max(old.cpu_millis)),
+        memory_bytes: most.memory_bytes.min(total.memory_bytes.max(old.memory_bytes)),
+    }
 }

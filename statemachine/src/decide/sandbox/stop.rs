@@ -129,6 +129,8 @@ impl Draft {
                 sandbox.spec.name
             )));
         }
+        self.require_grant_for_devices(&sandbox.spec.template)?;
+        self.require_offered_devices(&sandbox.spec.template)?;
         self.require_compatible_agent(sandbox)?;
         self.require_place_or_queue(sandbox, wait != Queueing::Never, context)?;
         let queued = match wait {
@@ -153,9 +155,9 @@ impl Draft {
         timeout: i64,
     ) -> Result<(EventKind, Option<String>), Rejection> {
         let status = &sandbox.status;
-        let shape = sandbox.spec.template.shape();
+        let shape = self.state().shape_of(&sandbox.spec);
         self.require_suitable_agent(&shape)?;
-        let need = Need { is_new: false, resources: shape.resources, storage_bytes: 0 };
+        let need = Need::to_start(&sandbox.spec.template);
         // A sandbox that holds an allocation, or is about to be recovered, still counts towards its quota.
         let is_counted = !status.held.is_empty() || status.is_recoverable();
         let quota_wait =
@@ -195,7 +197,7 @@ impl Draft {
     ) -> Result<(), Rejection> {
         let state = self.state();
         let template = &sandbox.spec.template;
-        let shape = template.shape();
+        let shape = state.shape_of(&sandbox.spec);
         let preferred = Preference::new(context, template);
         if state.queue_length(&shape) == 0 && place(state, &shape, preferred, None).is_some() {
             return Ok(());

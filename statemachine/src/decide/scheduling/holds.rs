@@ -61,7 +61,7 @@ impl Draft {
         let (sandbox, _) = heads
             .iter()
             .filter_map(|head| state.sandbox(&head.id))
-            .map(|head| (head, head.spec.template.shape()))
+            .map(|head| (head, state.shape_of(&head.spec)))
             .take_while(|(_, shape)| place_on(state, freed, shape, preferred, None).is_none())
             .filter(|(head, shape)| {
                 head.status.held.is_empty()
@@ -98,7 +98,7 @@ impl Draft {
                 || status.queued > holder.status.queued;
             (leaves && generation == status.generation).then_some(other)
         });
-        let shape = holder.spec.template.shape();
+        let shape = state.shape_of(&holder.spec);
         if fits_without(state, agent, leaving, &shape, Constraints::default()) {
             LONG_HOLD
         } else {

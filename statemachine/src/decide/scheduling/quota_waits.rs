@@ -42,7 +42,7 @@ impl State {
     fn need_of(&self, spec: &SharedSpec) -> Need {
         let owned = spec.mounts().iter().filter(|mount| mount.kind != VolumeKind::Named);
         let sizes = owned.filter_map(|mount| Some(self.volume(&mount.volume)?.size_bytes));
-        Need { is_new: true, resources: spec.resources, storage_bytes: sizes.sum() }
+        Need { is_new: true, storage_bytes: sizes.sum(), ..Need::to_start(spec) }
     }
 
     /// Why a sandbox with this need is in its namespace's queue.
@@ -60,7 +60,11 @@ impl Draft {
         let Some((head, need)) = self.state().quota_heads(namespace).next() else { return false };
         let period = (self.next_time().0 - head.created.0) / BLOCKING_PERIOD;
         let blocks_regardless = head.status.undo().is_some() || period % 4 == 1;
-        let lasting = if blocks_regardless { Usage::default() } else { usage.without(usage.one_off, 0) };
+        let lasting = if blocks_regardless {
+            Usage::default()
+        } else {
+            usage.without(usage.one_off, 0).without_devices(usage.one_off_devices)
+        };
         self.state().quota(namespace).unwrap_or_default().admits(need, &lasting)
     }
 
@@ -181,7 +185,9 @@ impl Draft {
         }
         let without = |usage: Usage, instance: &Sandbox| {
             let need = state.need_of(&instance.spec.template);
-            usage.without(Capacity::of(need.resources), need.storage_bytes)
+            usage
+                .without(Capacity::of(need.resources), need.storage_bytes)
+                .without_devices(need.devices.unwrap_or(0))
         };
         let in_the_way = instances.into_iter().filter_map(|(namespace, mut own)| {
             let quota = state.quota(namespace)?;

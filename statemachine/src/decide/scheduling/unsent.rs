@@ -32,7 +32,8 @@ impl Draft {
             }
             let sandbox = self.state().sandbox(id).filter(|it| self.is_movable(it, agent, *generation));
             let Some(sandbox) = sandbox.cloned() else { continue };
-            let kind = (sandbox.spec.template.shape(), can_wait(&sandbox));
+            let shape = self.state().shape_of(&sandbox.spec);
+            let kind = (shape.clone(), can_wait(&sandbox));
             if without_place.contains(&kind) {
                 continue;
             }
@@ -44,9 +45,8 @@ impl Draft {
             self.push_sandbox(cause, &sandbox, released, &reason);
             self.unpin_unused(cause, &sandbox, &reason);
             // It had reached the head of its queue, so it overtakes nobody.
-            let template = &sandbox.spec.template;
-            let preferred = Preference::for_queued(context, template);
-            if let Some(found) = place(self.state(), &template.shape(), preferred, Some(agent)) {
+            let preferred = Preference::for_queued(context, &sandbox.spec.template);
+            if let Some(found) = place(self.state(), &shape, preferred, Some(agent)) {
                 let found = found.spec.agent_id.clone();
                 self.allocate(cause, id, found, "");
             }
@@ -68,7 +68,7 @@ impl Draft {
     /// Whether a responsive agent has capacity for the sandbox, or is worth waiting for.
     fn has_place_elsewhere(&self, sandbox: &Sandbox, agent: &AgentId, context: &dyn DecisionContext) -> bool {
         let state = self.state();
-        let shape = sandbox.spec.template.shape();
+        let shape = self.state().shape_of(&sandbox.spec);
         let constraints = Constraints::new(context).for_move(state, sandbox);
         let preferred = Preference { constraints, ..Preference::for_queued(context, &sandbox.spec.template) };
         let found = place(state, &shape, preferred, Some(agent));

@@ -19,6 +19,7 @@ use crate::spec::SandboxSpec;
 use crate::spec::shared_spec::Shape;
 use crate::state::{Agent, Phase, Sandbox};
 use crate::status::wait::Wait;
+use crate::values::allotment::Allotment;
 use crate::values::ids::{AgentId, Generation, Label, Revision, SandboxId};
 
 /// How often the first queue rotates if one pass cannot check all queues, in nanoseconds.
@@ -28,13 +29,16 @@ const HOUSEKEEPING_TURN: i64 = 100 * MILLISECOND;
 pub(in crate::decide) fn allocated(
     agent: &Agent,
     spec: &SandboxSpec,
+    shape: &Shape,
     generation: Generation,
     after: Revision,
 ) -> EventKind {
-    let mode = connectable(agent, &spec.template.shape())
-        .expect("placement chooses only agents that can provide the network");
+    let mode = connectable(agent, shape).expect("placement chooses only agents that can provide the network");
+    let devices =
+        agent.choose_devices(shape.devices()).expect("placement chooses only agents with the devices");
     EventKind::SandboxAllocated {
         generation,
+        allotment: Allotment { reservation: agent.spec.reservation_for(shape), devices }.stored(),
         connection: connect(agent, mode, &spec.template.ports, &spec.template.network, after),
     }
 }
@@ -55,7 +59,8 @@ impl Draft {
             self.set_layer(cause, &sandbox, None, "it continues from the volume store");
         }
         let record = self.state().agent(&agent).expect("placement chooses only agents that are in the state");
-        let kind = allocated(record, &sandbox.spec, generation, self.state().revision());
+        let shape = self.state().shape_of(&sandbox.spec);
+        let kind = allocated(record, &sandbox.spec, &shape, generation, self.state().revision());
         self.push_about(cause, &sandbox, Some(agent), kind, reason);
     }
 
@@ -77,7 +82,7 @@ impl Draft {
             if sandbox.status.ever_ran && sandbox.status.revision > since && sandbox.status.undo().is_none() {
                 preferred.constraints = preferred.constraints.without_holds();
             }
-            place_on(draft.state(), freed, &sandbox.spec.template.shape(), preferred, refused_by)
+            place_on(draft.state(), freed, &draft.state().shape_of(&sandbox.spec), preferred, refused_by)
                 .map(|agent| agent.spec.agent_id.clone())
         });
     }
@@ -93,9 +98,9 @@ impl Draft {
             else {
                 continue;
             };
-            let spec = &sandbox.spec.template;
-            let Some(agent) = place(self.state(), &spec.shape(), Preference::for_queued(context, spec), None)
-            else {
+            let shape = self.state().shape_of(&sandbox.spec);
+            let preferred = Preference::for_queued(context, &sandbox.spec.template);
+            let Some(agent) = place(self.state(), &shape, preferred, None) else {
                 return;
             };
             let agent = agent.spec.agent_id.clone();
@@ -151,7 +156,7 @@ impl Draft {
             checks = checks.checked_sub(draft.state().ready_count(&sandbox.spec.template.pool))?;
             let preferred =
                 Preference::for_queued(context, &sandbox.spec.template).after(sandbox.status.refusals);
-            place(draft.state(), &sandbox.spec.template.shape(), preferred, None)
+            place(draft.state(), &draft.state().shape_of(&sandbox.spec), preferred, None)
                 .map(|agent| agent.spec.agent_id.clone())
         });
     }
@@ -173,7 +178,7 @@ impl Draft {
         {
             let sandbox = self.state().sandbox(&head.id).expect("queued sandboxes are in the state").clone();
             // An allocation pins the volumes, which changes the key.
-            let queue = self.state().queue_key(sandbox.spec.template.shape());
+            let queue = self.state().queue_key(self.state().shape_of(&sandbox.spec));
             if self.state().has_kept_turn(&head, &sandbox.spec) {
                 let Some(agent) = choose(self, &sandbox) else { continue };
                 self.allocate(&mut Cause::leader(), &head.id, agent, "");

@@ -13,12 +13,12 @@ use crate::draft::{Cause, Draft};
 use crate::event::{EventKind, SandboxCreated, Subject};
 use crate::fleet::capabilities::Capabilities;
 use crate::limits::check_create;
-use crate::placement::network_on;
+use crate::placement::{Constraints, fits_without, network_on};
 use crate::rejection::Rejection;
 use crate::spec::SandboxSpec;
 use crate::spec::named_template::{FromTemplate, TemplateName};
-use crate::spec::shared_spec::{SharedSpec, TemplateOrigin, TemplateStart};
-use crate::state::{NamedTemplate, Readiness, Sandbox};
+use crate::spec::shared_spec::{Shape, SharedSpec, TemplateOrigin, TemplateStart};
+use crate::state::{Agent, NamedTemplate, Readiness, Sandbox};
 use crate::version::EGRESS_NAMES_SINCE;
 
 /// How a create from a template starts.
@@ -115,7 +115,11 @@ impl Draft {
         let is_admitted = |instance: &Sandbox| {
             template.name.namespace == *own || !self.would_wait_for_quota(&create, instance)
         };
-        let can_claim = can_take_on(&base, &create, self.state().cluster_version() >= EGRESS_NAMES_SINCE);
+        // A device may keep data from the namespace that has started the instance.
+        let has_foreign_devices =
+            template.name.namespace != *own && create.spec.template.options().devices.is_some();
+        let can_claim = !has_foreign_devices
+            && can_take_on(&base, &create, self.state().cluster_version() >= EGRESS_NAMES_SINCE);
         let instance = if can_claim {
             self.ready_instance(template, &create.spec, context).filter(is_admitted)
         } else {
@@ -172,7 +176,7 @@ impl Draft {
         context: &dyn DecisionContext,
     ) -> Option<Sandbox> {
         let state = self.state();
-        let shape = spec.template.shape();
+        let shape = state.shape_of(spec);
         let is_foreign_job =
             spec.template.job_needs.is_some() && spec.name.namespace != template.name.namespace;
         let is_usable = |instance: &&Sandbox| {
@@ -181,7 +185,9 @@ impl Draft {
                 let capabilities = agent.spec.effective_capabilities();
                 agent.schedulable()
                     && context.is_responsive(&agent.spec.agent_id)
-                    && capabilities.missing(&shape).is_none() && (!is_foreign_job || capabilities.features.contains(Capabilities::CLAIM_NAMESPACE))
+                    && capabilities.missing(&shape).is_none()
+                    && self.has_capacity_for_claim(agent, instance, &shape, context)
+                    && (!is_foreign_job || capabilities.features.contains(Capabilities::CLAIM_NAMESPACE))
             }) && self.principal.as_ref().is_none_or(|principal| state.may_enter(principal, instance).is_ok())
                 && self.has_network(instance, spec)
                 // The shape already demands that feature for the other egress settings.
@@ -189,6 +195,20 @@ impl Draft {
                     || state.holder_updates_egress(instance))
         };
         state.instances(template, Readiness::Ready).find(is_usable).cloned()
+    }
+
+    /// Whether an instance can have the reservation of its claimer, which may have lower ratios, or be a job.
+    fn has_capacity_for_claim(
+        &self,
+        agent: &Agent,
+        instance: &Sandbox,
+        shape: &Shape,
+        context: &dyn DecisionContext,
+    ) -> bool {
+        let Some(old) = instance.reservation() else { return true };
+        let new = agent.spec.reserved_by(shape);
+        (new.cpu_millis <= old.cpu_millis && new.memory_bytes <= old.memory_bytes)
+            || fits_without(self.state(), agent, std::iter::once(instance), shape, Constraints::new(context))
     }
 
     /// Whether an instance was started with the network that `spec` asks for. Its template may have left that to the agent.
@@ -219,12 +239,15 @@ impl Draft {
         spec.template_mut().volumes = instance.spec.template.mounts_for(&spec.name.name);
         let expire_time = self.admit(&mut spec, expiry)?;
         let subject = Subject::of_sandbox(&instance.id, &spec.name, instance.status.agent.clone());
+        let agent = instance.holder().and_then(|agent| self.state().agent(agent));
+        let reservation = agent.and_then(|agent| agent.spec.reservation_for(&self.state().shape_of(&spec)));
         let claim = SandboxCreated {
             spec,
             labels,
             expire_time,
             failure_policy,
             recovery_timeout_seconds,
+            reservation,
             wait_until: None,
         };
         let reason = format!("was warm instance {}", instance.spec.name.name);

@@ -225,8 +225,12 @@ impl Draft {
         self.confine(&mut resolved)?;
         // The policy applies to each sandbox, whose namespace may be another.
         self.govern(&mut resolved.clone())?;
-        // A template whose image has lost its name keeps the content.
         let old = self.state().template(name).map(|old| &old.spec.instance.template);
+        // A template stays editable while its devices are missing.
+        if old.is_none_or(|old| old.options().devices != resolved.template.options().devices) {
+            self.require_offered_devices(&resolved.template)?;
+        }
+        // A template whose image has lost its name keeps the content.
         let kept = || old.filter(|old| old.image == resolved.template.image)?.cluster_image.clone();
         if let Some(image) =
             self.state().resolve_image(&name.namespace, &resolved.template.image).or_else(kept)

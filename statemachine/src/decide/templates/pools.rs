@@ -121,7 +121,7 @@ impl Draft {
             pools.iter().flat_map(|pool| state.queue_heads(pool)).filter_map(|head| state.sandbox(&head.id));
         // A sandbox that was reset gets the capacity of its own previous generation.
         let heads = heads.filter(|head| !head.spec.template.is_warm() && head.status.held.is_empty());
-        let shapes = heads.map(|head| head.spec.template.shape()).collect();
+        let shapes = heads.map(|head| state.shape_of(&head.spec)).collect();
         let cost = state.warm_allocation_count();
         let mut checks = budget.checks;
         for shape in self.rotated(shapes) {

@@ -22,6 +22,7 @@ use crate::access::{
 };
 use crate::encoding::digest_of;
 use crate::values::ids::{Digest, Label, Revision, Timestamp};
+use crate::values::overcommit::Overcommit;
 
 #[derive(Clone, Debug, Default)]
 #[cfg_attr(test, derive(PartialEq))]
@@ -195,6 +196,11 @@ impl State {
     pub(crate) fn sandbox_rules(&self, namespace: &Label) -> Option<&SandboxRules> {
         let own = self.access.quotas.contains_key(namespace).then(|| namespace.clone());
         self.access.rules.get(&own).map(Arc::as_ref)
+    }
+
+    /// The overcommit ratios of that quota.
+    pub(crate) fn overcommit(&self, namespace: &Label) -> Option<Overcommit> {
+        self.sandbox_rules(namespace)?.overcommit
     }
 
     /// A namespace's own quota with its rules. None selects the default quota.

@@ -4,10 +4,13 @@ use std::sync::Arc;
 
 use imbl::OrdSet;
 use serde::{Deserialize, Serialize};
+use smol_str::SmolStr;
 
 use crate::encoding::{digest_of, tags};
 use crate::fleet::agent_spec::AgentSpec;
 use crate::fleet::pressure::Pressure;
+use crate::spec::devices::{DeviceRequest, assign};
+use crate::state::sandbox::Held;
 use crate::values::ids::{Digest, Revision, Timestamp};
 use crate::values::resources::{Capacity, Resources};
 
@@ -43,10 +46,16 @@ pub struct Agent {
     pub shut_down: Option<()>,
     /// The revision of the last change to the fields above.
     pub revision: Revision,
-    /// The sum of the unreleased allocations. Derived.
+    /// The sum of what the unreleased allocations reserve. Derived.
     pub allocated: Capacity,
     /// The host ports that they hold. Derived.
     pub ports: OrdSet<u16>,
+    /// The sum of their limits, which exceeds what they reserve if the agent is overcommitted. Derived.
+    #[serde(skip)]
+    pub limits: Resources,
+    /// The devices that they hold. Derived.
+    #[serde(skip)]
+    pub(crate) held_devices: OrdSet<SmolStr>,
     /// The number of its ALLOCATED and RUNNING sandboxes. Derived.
     pub(crate) live: u64,
 }
@@ -54,7 +63,14 @@ pub struct Agent {
 impl Agent {
     /// The record without the fields that are derived from sandboxes.
     pub(crate) fn without_derived(self) -> Self {
-        Self { allocated: Capacity::default(), ports: OrdSet::new(), live: 0, ..self }
+        Self {
+            allocated: Capacity::default(),
+            ports: OrdSet::new(),
+            limits: Resources::default(),
+            held_devices: OrdSet::new(),
+            live: 0,
+            ..self
+        }
     }
 
     /// Its free capacity.
@@ -62,9 +78,57 @@ impl Agent {
         self.spec.capacity.left(self.allocated)
     }
 
-    /// What one allocation for these resources takes.
-    pub(crate) fn allocation_of(&self, resources: Resources) -> Capacity {
-        Capacity::of(self.spec.taken_by(resources))
+    /// Adds an allocation of a sandbox with these limits to the derived fields. Returns false if the agent cannot have
+    /// provided it: a sum overflows, or a port or a device has a holder already.
+    pub(crate) fn add_allocation(&mut self, held: &Held, limits: Resources) -> bool {
+        let limits = self.spec.taken_by(limits);
+        let reserved = Capacity::of(held.reservation().unwrap_or(limits));
+        let Some(allocated) = self.allocated.checked_plus(reserved) else { return false };
+        self.allocated = allocated;
+        self.count_limits(limits, u64::wrapping_add);
+        let mut is_exclusive = true;
+        for published in &held.connection.ports {
+            is_exclusive &= self.ports.insert(published.host_port).is_none();
+        }
+        for name in held.devices() {
+            is_exclusive &= self.held_devices.insert(name.clone()).is_none();
+        }
+        is_exclusive
+    }
+
+    /// Undoes [`Self::add_allocation`].
+    pub(crate) fn remove_allocation(&mut self, held: &Held, limits: Resources) {
+        let limits = self.spec.taken_by(limits);
+        self.allocated = self.allocated.minus(Capacity::of(held.reservation().unwrap_or(limits)));
+        self.count_limits(limits, u64::wrapping_sub);
+        for published in &held.connection.ports {
+            self.ports.remove(&published.host_port);
+        }
+        for name in held.devices() {
+            self.held_devices.remove(name);
+        }
+    }
+
+    /// A damaged snapshot may have any limits, so `count` wraps.
+    fn count_limits(&mut self, limits: Resources, count: fn(u64, u64) -> u64) {
+        self.limits.cpu_millis = count(self.limits.cpu_millis, limits.cpu_millis);
+        self.limits.memory_bytes = count(self.limits.memory_bytes, limits.memory_bytes);
+    }
+
+    /// The devices that it offers and that no allocation holds, by name.
+    pub(crate) fn free_devices(&self) -> impl Iterator<Item = &SmolStr> {
+        self.spec.devices().iter().filter(|name| !self.held_devices.contains(*name))
+    }
+
+    /// The free devices that a new allocation gets for these requests.
+    ///
+    /// # Errors
+    /// The first request for which it has too few.
+    pub(crate) fn choose_devices<'r>(
+        &self,
+        requests: &'r [DeviceRequest],
+    ) -> Result<Vec<SmolStr>, &'r DeviceRequest> {
+        assign(requests, self.free_devices())
     }
 
     /// Whether it may get new sandboxes.

@@ -52,7 +52,18 @@ impl State {
 
     /// The pools that have waiting sandboxes.
     pub(crate) fn waiting_pools(&self) -> BTreeSet<Label> {
-        self.waiting_demand.keys().cloned().collect()
+        self.waiting_counts.keys().cloned().collect()
+    }
+
+    /// The shape of a sandbox's next allocation, with the ratios that its namespace has now. Jobs and builds are busy
+    /// for as long as they exist, so they reserve in full.
+    pub(crate) fn shape_of(&self, spec: &SandboxSpec) -> Shape {
+        let template = &spec.template;
+        let ratios = self.overcommit(&spec.name.namespace).filter(|_| !template.is_one_off());
+        Shape {
+            overcommit: ratios.and_then(|ratios| ratios.affecting(template.resources)),
+            ..template.shape()
+        }
     }
 
     /// The queue for a shape, with its volumes as they are now.
@@ -107,7 +118,12 @@ impl State {
     pub(crate) fn shapes_without_a_place(&self, pool: &Label) -> impl Iterator<Item = Shape> {
         self.queues_of(pool)
             .filter_map(|(_, queue)| self.sandboxes_of(queue).find(|sandbox| sandbox.status.held.is_empty()))
-            .map(|sandbox| sandbox.spec.template.shape())
+            .map(|sandbox| self.shape_of(&sandbox.spec))
+    }
+
+    /// One sandbox of each queue of a pool, with the length of the queue.
+    pub(in crate::state) fn queue_samples(&self, pool: &Label) -> impl Iterator<Item = (&Sandbox, usize)> {
+        self.queues_of(pool).filter_map(|(_, queue)| Some((self.sandboxes_of(queue).next()?, queue.length)))
     }
 
     /// The PENDING sandboxes that have a pinned volume or layer.
@@ -151,7 +167,7 @@ impl State {
             layer: None,
             ..shape.clone()
         };
-        let shape = needs(&sandbox.spec.template.shape());
+        let shape = needs(&self.shape_of(&sandbox.spec));
         let namespace = &sandbox.spec.name.namespace;
         let alike = self.queues_of(&shape.pool).filter(|(other, _)| needs(other) == shape);
         let all = OrdMap::unions_with(alike.map(|(_, queue)| queue.by_namespace.clone()), Waiting::union);
@@ -173,6 +189,27 @@ impl State {
         }
     }
 
+    /// Moves the waiting sandboxes of the namespaces whose ratios differ from those `before` to the queues of their new
+    /// shapes. Each keeps its place among the others of its namespace.
+    pub(crate) fn requeue_for_ratios(&mut self, before: &Self) {
+        for (key, queue) in &before.queues {
+            for (namespace, waiting) in &queue.by_namespace {
+                if before.overcommit(namespace) == self.overcommit(namespace) {
+                    continue;
+                }
+                // Only those of `before` leave, because others may just have moved here.
+                self.change_queue(key.clone(), namespace, |own| {
+                    for place in waiting {
+                        own.remove(place);
+                    }
+                });
+                for (place, id) in waiting {
+                    self.requeue(id, &before.indexed_sandbox(id).spec, None, Some(*place));
+                }
+            }
+        }
+    }
+
     /// Moves a sandbox from one place in the queues to another.
     pub(super) fn requeue(
         &mut self,
@@ -181,20 +218,17 @@ impl State {
         before: Option<Revision>,
         after: Option<Revision>,
     ) {
-        if before.is_some() != after.is_some() {
-            self.count_waiting_demand(&spec.template, after.is_some());
-        }
         if let Some(place) = before {
             let key = self
                 .queue_keys
                 .remove(id)
-                .map_or_else(|| self.queue_key(spec.template.shape()), Arc::unwrap_or_clone);
+                .map_or_else(|| self.queue_key(self.shape_of(spec)), Arc::unwrap_or_clone);
             self.change_queue(key, &spec.name.namespace, |own| {
                 own.remove(&(place, id.clone()));
             });
         }
         if let Some(place) = after {
-            let key = self.queue_key(spec.template.shape());
+            let key = self.queue_key(self.shape_of(spec));
             if spec.template.volumes.is_some() {
                 self.queue_keys.insert(id.clone(), Arc::new(key.clone()));
             }
@@ -207,9 +241,14 @@ impl State {
     fn change_queue(&mut self, key: QueueKey, namespace: &Label, change: impl FnOnce(&mut Waiting)) {
         let mut queue = self.queues.remove(&key).unwrap_or_default();
         let own = queue.by_namespace.entry(namespace.clone()).or_default();
-        queue.length -= own.len();
+        let count = self.waiting_counts.entry(key.shape.pool.clone()).or_default();
+        let old_length = own.len();
         change(own);
-        queue.length += own.len();
+        queue.length = queue.length - old_length + own.len();
+        *count = *count - old_length + own.len();
+        if *count == 0 {
+            self.waiting_counts.remove(&key.shape.pool);
+        }
         if own.is_empty() {
             queue.by_namespace.remove(namespace);
         }

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use sandkeeper_vocabulary::nanos::SECOND;
 use serde::{Deserialize, Deserializer, Serialize};
 use smallvec::SmallVec;
+use smol_str::SmolStr;
 
 use crate::encoding::{digest_of, tags};
 use crate::spec::network::{Connection, NetworkMode};
@@ -18,7 +19,9 @@ use crate::state::Hashed;
 use crate::status::cause::{CauseKind, SaveState, StatusCause};
 use crate::status::legacy_reasons;
 use crate::status::wait::{Need, Undo, Wait};
+use crate::values::allotment::Allotment;
 use crate::values::ids::{AgentId, Digest, Generation, Revision, SandboxId, Timestamp};
+use crate::values::resources::Resources;
 use crate::values::text_map::Labels;
 
 /// The lifecycle phase of a sandbox.
@@ -121,8 +124,23 @@ pub struct Held {
     pub generation: Generation,
     /// The agent.
     pub agent: AgentId,
+    /// Never the default. Read it through [`Self::reservation`] and [`Self::devices`].
+    #[serde(with = "tags::Allotment")]
+    pub allotment: Option<Box<Allotment>>,
     /// Its network mode and host ports.
     pub connection: Connection,
+}
+
+impl Held {
+    /// What it takes of its agent's CPU and memory. None: the sandbox's limits.
+    pub fn reservation(&self) -> Option<Resources> {
+        self.allotment.as_ref()?.reservation
+    }
+
+    /// The CDI names of its devices.
+    pub fn devices(&self) -> &[SmolStr] {
+        self.allotment.as_ref().map_or(&[], |allotment| &allotment.devices)
+    }
 }
 
 /// The part of a sandbox that changes.
@@ -350,6 +368,24 @@ impl Sandbox {
         self.status.held.iter().find(|held| held.generation == generation)
     }
 
+    /// What its current generation reserves. None: its limits, or that generation is not held.
+    pub fn reservation(&self) -> Option<Resources> {
+        self.allocation(self.status.generation)?.reservation()
+    }
+
+    /// Replaces the reservation of its current generation, if that is held.
+    pub(crate) fn set_reservation(&mut self, reservation: Option<Resources>) {
+        let status = &mut self.record_mut().status;
+        if let Some(held) = status.held.iter_mut().find(|held| held.generation == status.generation) {
+            held.allotment = Allotment { reservation, devices: held.devices().to_vec() }.stored();
+        }
+    }
+
+    /// The devices that its current generation holds.
+    pub fn assigned_devices(&self) -> &[SmolStr] {
+        self.allocation(self.status.generation).map_or(&[], Held::devices)
+    }
+
     /// The network mode of its current generation, if that is held.
     pub fn network_mode(&self) -> Option<NetworkMode> {
         self.allocation(self.status.generation).map(|held| held.connection.mode)
@@ -448,7 +484,9 @@ impl Sandbox {
             || template.options().keeps_files()
             || template.kept_files.is_some()
             || self.status.suspension.is_some();
-        1 + template.mounts().len() + 2 * extras + 2 * usize::from(has_layer)
+        // An allocation names its devices, and four of the longest names are as large as an event.
+        let devices = template.options().devices().iter().map(|request| request.count.div_ceil(4) as usize);
+        1 + template.mounts().len() + 2 * extras + 2 * usize::from(has_layer) + devices.sum::<usize>()
     }
 
     pub(crate) fn digest(&self) -> Digest {

@@ -71,6 +71,7 @@ impl State {
         }
         let namespace = &spec.name.namespace;
         let resources = spec.template.resources;
+        let devices = spec.template.options().device_count();
         // `entry` searches several times.
         let usage = match self.usage.get_mut(namespace) {
             Some(usage) => usage,
@@ -87,11 +88,13 @@ impl State {
         count(&mut usage.sandboxes, 1, |counted| counted != Counted::Absent);
         count(&mut usage.cpu_millis, resources.cpu_millis, is_active);
         count(&mut usage.memory_bytes, resources.memory_bytes, is_active);
+        count(&mut usage.devices, devices, is_active);
         count(&mut usage.without_cpu, (resources.cpu_millis == 0).into(), is_active);
         count(&mut usage.without_memory, (resources.memory_bytes == 0).into(), is_active);
         count(&mut usage.instances, spec.template.is_warm().into(), is_active);
         if spec.template.is_one_off() {
             let is_placed = |counted| counted == Counted::Active;
+            count(&mut usage.one_off_devices, devices, is_placed);
             count(&mut usage.one_off.slots, 1, is_placed);
             count(&mut usage.one_off.cpu_millis, resources.cpu_millis, is_placed);
             count(&mut usage.one_off.memory_bytes, resources.memory_bytes, is_placed);

@@ -7,7 +7,8 @@ use uuid::Uuid;
 use super::*;
 use crate::limits::{MAX_SSH_COMMENT_BYTES, MAX_SSH_KEYS_PER_NAMESPACE, MAX_SSH_SIGNUPS};
 
-const QUOTA: Quota = Quota { sandboxes: Some(2), cpu_millis: None, memory_bytes: None, storage_bytes: None };
+const QUOTA: Quota =
+    Quota { sandboxes: Some(2), cpu_millis: None, memory_bytes: None, devices: None, storage_bytes: None };
 
 pub(super) fn key(number: usize) -> SshPublicKey {
     let mut digest = [0; 32];
@@ -67,7 +68,9 @@ impl World {
 
 #[test]
 fn records_survive_a_snapshot_and_need_version_10() {
-    let (mut world, mut old) = (World::new(), World::of_version(JOBS_SINCE));
+    // From version 19 on, the key of an admin also records the grant `devices`.
+    let mut world = World::of_version(DEVICES_SINCE - 1);
+    let mut old = World::of_version(JOBS_SINCE);
     for command in one_of_each() {
         assert_eq!(old.give(command.clone()).unwrap_err().code(), "FAILED_PRECONDITION");
         let (outcome, entry) = world.run(&Request { actor: Actor::Leader, id: None, command });
@@ -182,7 +185,7 @@ fn a_key_is_removed_with_its_credential_unless_an_admin_added_it() {
     world.must(access(AccessCommand::RevokeToken(label("root"))));
     world.must(access(AccessCommand::RevokeCertificates { identity: "user/a/ada".into() }));
     assert_eq!(working(&world), [0]);
-    assert_eq!(world.resolve(&key(0)).unwrap().grants, Grants::ALL);
+    assert_eq!(world.resolve(&key(0)).unwrap().grants, Grants { devices: Some(()), ..Grants::ALL });
     // An expired key is free for another namespace.
     world.must(add("b", key(1)));
 }

@@ -218,7 +218,7 @@ fn kind(kind: &EventKind) -> String {
         EventKind::AgentDraining { deadline, terminate } => {
             format!("AgentDraining {{ until {}, terminate {terminate} }}", seconds(*deadline))
         }
-        EventKind::SandboxAllocated { generation, connection } => {
+        EventKind::SandboxAllocated { generation, connection, .. } => {
             format!("SandboxAllocated {{ generation: {generation}{} }}", connected(connection))
         }
         EventKind::SandboxTerminating { grace: None } => "SandboxTerminating".into(),

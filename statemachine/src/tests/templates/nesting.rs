@@ -3,7 +3,8 @@
 use super::*;
 use crate::limits::check_create;
 
-const NO_GRANTS: Grants = Grants { host_network: false, host_ports: false, nesting: None, process: false };
+const NO_GRANTS: Grants =
+    Grants { host_network: false, host_ports: false, nesting: None, devices: None, process: false };
 const MAY_NEST: Grants = Grants { nesting: Some(()), ..NO_GRANTS };
 
 fn both() -> SandboxOptions {

@@ -120,6 +120,9 @@ fn version_5_matches_its_golden_file() {
         "layer",
         "lost_files",
         "keep_files",
+        "allotment",
+        "reservation",
+        "devices",
     ];
     let text =
         later.iter().fold(kinds.join("\n"), |text, field| text.replace(&format!("{field}: None, "), ""));

@@ -1,5 +1,6 @@
 //! Several teams on one cluster.
 
+mod allotments;
 mod holds;
 mod quota_waits;
 mod rules;
