@@ -49,6 +49,17 @@ fn volumes_keep_their_data_through_faults_of_the_store_and_of_agents() {
 }
 
 #[test]
+#[ignore = "takes long without optimization"]
+fn capacity_and_devices_are_allocated_once_while_ratios_change() {
+    let counters =
+        counters("--duration 15s --volumes false --faults missing-device,kill-node,kill-agent,cut-agent");
+    for event in ["allocated (with devices)", "allocated (overcommitted)", "updated (resized)"] {
+        assert!(counters["events"][format!("sandbox_{event}")].as_u64() > Some(0), "{event}: {counters}");
+    }
+    assert!(counters["faults"]["missing-device"].as_u64() > Some(0), "{counters}");
+}
+
+#[test]
 fn a_run_of_many_seeds_ends_at_enough_operations() {
     let output =
         passes("--operations 1 --duration 1s --load light --nodes 3 --faults slow-links --volumes false");

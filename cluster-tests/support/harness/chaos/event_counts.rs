@@ -40,6 +40,10 @@ impl EventCounts {
         let cause = match event.r#type() {
             EventType::SandboxRemoved if self.failed == Some(event.previous_revision) => Some("rolled back"),
             EventType::SandboxUpdated if event.changed == ["resources"] => Some("resized"),
+            EventType::SandboxAllocated if !event.assigned_devices.is_empty() => Some("with devices"),
+            EventType::SandboxAllocated | EventType::SandboxClaimed if event.reservation.is_some() => {
+                Some("overcommitted")
+            }
             _ if event.reason.is_empty() => None,
             EventType::JobFinished => (event.reason == "failed").then_some("failed"),
             _ => CAUSES.iter().find(|(part, _)| event.reason.contains(*part)).map(|(_, label)| *label),

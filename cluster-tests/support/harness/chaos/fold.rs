@@ -1,5 +1,6 @@
 //! The reference model: folds the history into a state, and shares no code with the product.
 
+mod allocations;
 mod rest;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
@@ -7,6 +8,7 @@ use std::sync::Arc;
 
 use sandkeeper_client::v1::{self, EventType, Phase, Suspension};
 
+use self::allocations::Allocation;
 use super::versions::{At, Versions};
 use super::violation::{Breach, Invariant};
 use super::volumes::model::Model;
@@ -21,8 +23,8 @@ const FORGET_EVERY: u64 = 5_000;
 pub struct Record {
     /// The clients' view, except for untracked fields (endpoints, reasons, exit codes).
     pub seen: v1::Sandbox,
-    /// Unreleased generations and their agents.
-    pub held: Vec<(u64, String)>,
+    /// Unreleased generations.
+    pub held: Vec<Allocation>,
     /// The requested network and host ports. They are shown while the current generation has none.
     asked: (i32, BTreeMap<i32, i32>),
     /// A suspension outlasts the loss of the agent, but not the generation.
@@ -44,6 +46,8 @@ pub struct Load {
     pub memory_bytes: i64,
     /// The total size of the pinned volumes.
     pub disk_bytes: i64,
+    /// The number of held devices.
+    pub devices: i64,
 }
 
 /// The modelled state at every recent revision.
@@ -57,6 +61,8 @@ pub struct Fold {
     /// Live sandboxes by namespace and name.
     names: HashMap<(String, String), Versions<Option<String>>>,
     agents: BTreeMap<String, Versions<Load>>,
+    /// The current holder of each device, by agent and device.
+    device_holders: HashMap<String, HashMap<String, String>>,
     /// The number of sandboxes.
     count: Versions<u64>,
     /// The agents to which each sandbox was ever assigned.
@@ -202,7 +208,7 @@ impl Fold {
     fn change_volume(&mut self, event: &v1::Event, volume: &v1::Volume) -> Result<(), Breach> {
         let holds = |id: &str, generation| {
             let record = self.sandboxes.get(id).and_then(|versions| versions.last()?.as_ref());
-            record.is_some_and(|record| record.held.iter().any(|(held, _)| *held == generation))
+            record.is_some_and(|record| record.holds(generation))
         };
         let before = self.volumes.pinned(&volume.volume_id);
         let done = self.volumes.apply(event, volume, holds);
@@ -252,12 +258,14 @@ impl Fold {
             create_timestamp: instance.create_timestamp,
             network: instance.network,
             host_ports: instance.host_ports,
+            assigned_devices: instance.assigned_devices,
             warm: false,
             claimed: true,
             ..event.sandbox.clone().unwrap_or_default()
         };
+        let reserved = self.reserve_again(event, record);
         if record.seen.phase() == Phase::Running {
-            return named;
+            return named.and(reserved);
         }
         Err(Breach::new(Invariant::OneOwner, event, "the instance is not running"))
     }
@@ -351,7 +359,12 @@ impl Fold {
                 self.free_name(event, record);
                 record.seen.set_phase(Phase::Terminating);
             }
-            EventType::SandboxUpdated => self.update(event, record),
+            EventType::SandboxUpdated => {
+                update(&mut record.seen, event);
+                if event.changed.iter().any(|field| field == "resources") {
+                    return self.reserve_again(event, record);
+                }
+            }
             EventType::AllocationReleased => {
                 self.release(event, record)?;
                 let moves = matches!(record.seen.phase(), Phase::Allocated | Phase::Running | Phase::Lost);
@@ -363,62 +376,6 @@ impl Fold {
             _ => {}
         }
         Ok(())
-    }
-
-    /// A resize changes the sandbox's allocations too.
-    fn update(&mut self, event: &v1::Event, record: &mut Record) {
-        let old = record.seen.clone();
-        update(&mut record.seen, event);
-        for (_, agent) in record.held.iter().filter(|_| old.resources != record.seen.resources) {
-            self.weigh(event.revision, agent, &old, -1);
-            self.weigh(event.revision, agent, &record.seen, 1);
-        }
-    }
-
-    fn allocate(&mut self, event: &v1::Event, record: &mut Record) -> Result<(), Breach> {
-        let follows = event.generation == record.seen.generation + 1;
-        record.seen.set_phase(Phase::Allocated);
-        record.seen.generation = event.generation;
-        record.seen.agent_id.clone_from(&event.agent_id);
-        (record.seen.network, record.seen.host_ports) = (event.network, event.host_ports.clone());
-        record.held.push((event.generation, event.agent_id.clone()));
-        self.given.entry(event.sandbox_id.clone()).or_default().push(event.agent_id.clone());
-        self.weigh(event.revision, &event.agent_id, &record.seen, 1);
-        if follows {
-            Ok(())
-        } else {
-            Err(Breach::new(Invariant::SingleLife, event, "the generation did not increase by one"))
-        }
-    }
-
-    /// Releases the generation that the event names, if it names one.
-    fn release(&mut self, event: &v1::Event, record: &mut Record) -> Result<(), Breach> {
-        if event.generation == 0 {
-            return Ok(());
-        }
-        let Some(at) = record.held.iter().position(|(generation, _)| *generation == event.generation) else {
-            let what = format!(
-                "it releases generation {}, but the sandbox holds {:?}",
-                event.generation, record.held
-            );
-            return Err(Breach::new(Invariant::Capacity, event, what));
-        };
-        let (_, agent) = record.held.remove(at);
-        if event.generation == record.seen.generation {
-            (record.seen.network, record.seen.host_ports) = record.asked.clone();
-        }
-        self.weigh(event.revision, &agent, &record.seen, -1);
-        Ok(())
-    }
-
-    fn weigh(&mut self, revision: u64, agent: &str, sandbox: &v1::Sandbox, sign: i64) {
-        let wanted = sandbox.resources.unwrap_or_default();
-        let versions = self.agents.entry(agent.to_owned()).or_default();
-        let mut load = versions.last().copied().unwrap_or_default();
-        load.slots += sign;
-        load.cpu_millis += sign * wanted.cpu_millis.unwrap_or(0);
-        load.memory_bytes += sign * wanted.memory_bytes.unwrap_or(0);
-        versions.push(revision, load);
     }
 
     fn free_name(&mut self, event: &v1::Event, record: &Record) {

@@ -14,7 +14,8 @@ pub enum Invariant {
     Durable,
     /// I2: no sandbox generation is on two agents, and no two runs of a sandbox overlap.
     SingleLife,
-    /// I3: allocated is the sum of the unreleased allocations, on every replica, and never over capacity.
+    /// I3: allocated is the sum of the unreleased allocations, on every replica, and never over capacity. No device has
+    /// two holders.
     Capacity,
     /// I4: equal digests at equal revisions.
     Digests,

@@ -38,6 +38,10 @@ const AGENTS: [(&str, &str, u32, u64, f64); 8] = [
     ("survivor", PAIR, 16, 0, 0.0),
     ("quiet", QUIET, 100, 0, 0.0),
 ];
+/// The number of devices on each agent that has any.
+const DEVICES: usize = 3;
+/// This agent reserves all limits in full, as an older one does.
+const WITHOUT_RESERVATIONS: &str = "roomy1";
 /// The agents of the probes.
 pub const SPARED_AGENTS: usize = 3;
 /// The number of addresses that machines can move to.
@@ -155,6 +159,8 @@ impl Cluster {
                     servers: addresses(DEFAULT_API_PORT),
                     start_time: Duration::from_millis(start),
                     failure_rate,
+                    devices: if [REAL, TIGHT].contains(&pool) { DEVICES } else { 0 },
+                    has_reservations: name != WITHOUT_RESERVATIONS,
                     volumes: (has_volumes && pool == REAL)
                         .then(|| one_of(&[StoreAccess::Direct, StoreAccess::Direct, StoreAccess::Relay])),
                 });

@@ -72,6 +72,7 @@ pub enum Fault {
     MoveAgent,
     AgentLowDisk,
     AgentRollback,
+    MissingDevice,
     StoreOutage,
     SlowStore,
     StoreLosesObject,
@@ -200,6 +201,7 @@ impl Injector<'_> {
                 self.lower_disks(&[&with_volumes.machine], one_of(&[1 << 30, 1 << 20]), lasts * 2).await
             }
             Fault::AgentRollback => self.roll_back(with_volumes, lasts).await?,
+            Fault::MissingDevice => self.withdraw_device(lasts * 2).await,
             Fault::StoreOutage => {
                 self.impair_store(&store_users, one_of(&[0.1, 0.5, 1.0]), Duration::ZERO, lasts * 2).await
             }
@@ -288,6 +290,20 @@ impl Injector<'_> {
     fn note(&self, text: &str) {
         tracing::info!("== {text}");
         self.oracle.remark(text);
+    }
+
+    /// A sandbox that holds the device keeps it.
+    async fn withdraw_device(&self, lasts: Duration) -> bool {
+        let mut agents: Vec<_> = self.cluster.agents.iter().collect();
+        agents.shuffle(&mut rand::rng());
+        for agent in agents {
+            let Some(device) = agent.host.withdraw_device() else { continue };
+            self.note(&format!("{} lacks {device} for {lasts:?}", agent.machine.name));
+            sleep(lasts).await;
+            agent.host.offer_device(device);
+            return true;
+        }
+        false
     }
 
     async fn kill(&self, machine: &Machine, lasts: Duration) -> bool {

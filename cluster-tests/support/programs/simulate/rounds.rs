@@ -46,6 +46,7 @@ pub async fn run(
         mix: draw_mix(
             options.load.unwrap_or(one_of(&[Load::Light, Load::Light, Load::Medium, Load::Heavy])),
             cluster.has_volumes,
+            options.faults.contains(&Fault::MissingDevice),
         ),
     };
     // Some bugs need many faults of a few kinds, and others a combination of many kinds.
@@ -126,7 +127,7 @@ pub async fn run(
     workload.assert_sighted()
 }
 
-fn draw_mix(load: Load, has_volumes: bool) -> Mix {
+fn draw_mix(load: Load, has_volumes: bool, needs_tenants: bool) -> Mix {
     let (workers, pause) = match load {
         Load::Light => (4, 300),
         Load::Medium => (8, 20),
@@ -142,6 +143,7 @@ fn draw_mix(load: Load, has_volumes: bool) -> Mix {
         watchers: one_of(&[0, 1, 3]),
         jobs: one_of(&[0, 2]),
         idlers: one_of(&[0, 1, 3]),
+        tenants: if needs_tenants { 6 } else { one_of(&[0, 3, 6]) },
         commands: false,
         containers: false,
         // Drains move volumes.

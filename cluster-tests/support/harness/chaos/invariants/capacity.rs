@@ -1,4 +1,5 @@
 //! I3: allocated is the sum of the unreleased allocations and pinned volumes, on every replica, and never over capacity.
+//! No device has two holders.
 
 use std::collections::HashMap;
 
@@ -20,13 +21,21 @@ impl Totals {
     /// # Errors
     /// If it does not.
     pub fn fits(&self, fold: &Fold, event: &v1::Event) -> Result<(), Breach> {
-        if !matches!(event.r#type(), EventType::SandboxAllocated | EventType::VolumeAttached) {
-            return Ok(());
-        }
-        let Some(total) = self.totals.get(&event.agent_id) else { return Ok(()) };
-        match fold.load(&event.agent_id, event.revision) {
+        let agent = match event.r#type() {
+            EventType::SandboxAllocated | EventType::VolumeAttached => event.agent_id.clone(),
+            // A resize and a claim can raise a reservation.
+            EventType::SandboxUpdated | EventType::SandboxClaimed => {
+                let At::Value(Some(record)) = fold.sandbox(&event.sandbox_id, event.revision) else {
+                    return Ok(());
+                };
+                record.seen.agent_id.clone()
+            }
+            _ => return Ok(()),
+        };
+        let Some(total) = self.totals.get(&agent) else { return Ok(()) };
+        match fold.load(&agent, event.revision) {
             At::Value(load) if !load.is_within(*total) => {
-                let what = format!("{} has {total:?}, and {load:?} is allocated", event.agent_id);
+                let what = format!("{agent} has {total:?}, and {load:?} is allocated");
                 Err(Breach::new(Invariant::Capacity, event, what))
             }
             _ => Ok(()),
@@ -48,6 +57,13 @@ impl Totals {
             let id = &agent.agent_id;
             if !allocated.is_within(total) {
                 breaches.push(breach(format!("{id} has {total:?}, and {allocated:?} is allocated")));
+            }
+            let mut allocated = allocated;
+            for device in agent.devices.iter().filter(|device| !device.sandbox_id.is_empty()) {
+                allocated.devices += 1;
+                if fold.holds_device(&device.sandbox_id, id, &device.name, revision) == Some(false) {
+                    breaches.push(breach(format!("{id} has {device:?}, which the history does not assign")));
+                }
             }
             if let At::Value(expected) = fold.load(id, revision)
                 && expected != allocated
@@ -81,6 +97,7 @@ impl Load {
             cpu_millis: number(wire.cpu_millis),
             memory_bytes: number(wire.memory_bytes),
             disk_bytes: number(wire.disk_bytes),
+            devices: 0,
         })
     }
 
@@ -90,6 +107,7 @@ impl Load {
             cpu_millis: self.cpu_millis + other.cpu_millis,
             memory_bytes: self.memory_bytes + other.memory_bytes,
             disk_bytes: self.disk_bytes + other.disk_bytes,
+            devices: self.devices + other.devices,
         }
     }
 
@@ -147,6 +165,46 @@ mod tests {
         assert_eq!(breaches(6, 0, 16), 1, "it is detached, but still pinned");
         assert_eq!(breaches(7, 16, 16), 1, "it is unpinned");
         assert_eq!(breaches(6, 16, 15), 1, "the disk is too small");
+    }
+
+    /// The event that creates a sandbox with 1 CPU and one device.
+    fn created_with_device(revision: u64, id: &str) -> v1::Event {
+        let mut event = created(revision, id);
+        let sandbox = event.sandbox.get_or_insert_default();
+        sandbox.resources = Some(cpu(1_000));
+        sandbox.options.get_or_insert_default().devices.push("gpu".to_owned());
+        event
+    }
+
+    fn cpu(millis: i64) -> v1::Resources {
+        v1::Resources { cpu_millis: Some(millis), memory_bytes: None }
+    }
+
+    fn with_device(revision: u64, id: &str, reserved_millis: i64) -> v1::Event {
+        let assigned_devices = vec!["a/gpu=0".to_owned()];
+        v1::Event { assigned_devices, reservation: Some(cpu(reserved_millis)), ..allocated(revision, id, 1) }
+    }
+
+    #[test]
+    fn a_device_has_one_holder_until_it_is_released() {
+        let history = [created_with_device(1, "x"), with_device(2, "x", 50), created_with_device(3, "y")];
+        assert!(fold(&history).apply(&with_device(4, "y", 50)).is_err());
+        assert!(fold(&history).apply(&allocated(4, "y", 1)).is_err(), "it requests a device");
+        let mut released = fold(&[&history[..], &[removed(4, "x", 1)]].concat());
+        assert_eq!(released.apply(&with_device(5, "y", 50)), Ok(()));
+        assert_eq!(released.holds_device("x", "a", "a/gpu=0", 3), Some(true));
+        assert_eq!(released.holds_device("x", "a", "a/gpu=0", 5), Some(false));
+    }
+
+    #[test]
+    fn an_allocation_weighs_its_reservation_which_is_a_share_of_its_limit() {
+        let reserving = |millis| {
+            let mut fold = fold(&[created_with_device(1, "x")]);
+            fold.apply(&with_device(2, "x", millis)).ok()?;
+            let At::Value(load) = fold.load("a", 2) else { return None };
+            Some(load.cpu_millis)
+        };
+        assert_eq!([0, 50, 1_000, 1_001].map(reserving), [None, Some(50), Some(1_000), None]);
     }
 
     #[test]

@@ -21,6 +21,8 @@ pub struct Mix {
     pub jobs: usize,
     /// Clients whose sandboxes have idle timeouts, and are paused when they expire.
     pub idlers: usize,
+    /// Clients whose sandboxes have devices, and are resized. With any, an operator keeps changing the overcommit ratios.
+    pub tenants: usize,
     /// Whether clients run commands. That needs real processes.
     pub commands: bool,
     /// Whether clients save containers and keep cluster images, if there are volumes.
@@ -44,6 +46,7 @@ impl Mix {
         watchers: 4,
         jobs: 0,
         idlers: 0,
+        tenants: 0,
         commands: true,
         containers: true,
         drains: true,

@@ -13,6 +13,7 @@ mod sleepers;
 mod streams;
 mod tails;
 mod templates;
+mod tenants;
 mod volume_calls;
 mod watchers;
 mod witnesses;
@@ -34,6 +35,7 @@ use crate::Api;
 use caller::{Caller, Stage};
 pub use liar::LIAR;
 pub use mix::Mix;
+pub use tenants::DEVICE_KIND;
 
 /// The pool of simulated agents with ample capacity.
 pub const ROOMY: &str = "roomy";
@@ -161,6 +163,12 @@ impl Workload {
         }
         for index in 0..mix.idlers {
             workers.spawn(sleepers::idle(caller(format!("i{index}"), 470 + index as u64), REAL));
+        }
+        for (index, pool) in [TIGHT, REAL].into_iter().cycle().take(mix.tenants).enumerate() {
+            workers.spawn(tenants::work(caller(format!("t{index}"), 520 + index as u64), pool));
+        }
+        if mix.tenants > 0 {
+            workers.spawn(tenants::change_ratios(caller("ratios".to_owned(), 519)));
         }
         if mix.drains {
             let evicts = target.write_logs.is_none();

@@ -15,7 +15,7 @@ const CALLS: i64 = 30;
 const PAUSE: std::ops::Range<u64> = 20..500;
 
 #[derive(Clone, Copy)]
-enum Call {
+pub(super) enum Call {
     Suspend,
     Resume,
     Resize(v1::Resources),
@@ -94,7 +94,7 @@ fn idle_request(caller: &mut Caller, pool: &str) -> v1::CreateSandboxRequest {
     }
 }
 
-async fn pause(caller: &mut Caller) {
+pub(super) async fn pause(caller: &mut Caller) {
     let pause = caller.rng.random_range(PAUSE);
     caller.rest(Duration::from_millis(pause)).await;
 }
@@ -117,7 +117,7 @@ fn request(caller: &mut Caller, pool: &str) -> v1::CreateSandboxRequest {
     }
 }
 
-async fn change(caller: &mut Caller, id: &str, call: Call) {
+pub(super) async fn change(caller: &mut Caller, id: &str, call: Call) {
     let request_id = caller.request_id("c-");
     let send = async |client: Client| {
         let (request_id, r#ref) = (request_id.clone(), Some(by_id(id)));

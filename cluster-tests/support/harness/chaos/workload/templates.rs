@@ -46,6 +46,8 @@ fn spec(caller: &mut Caller, pool: &str) -> v1::CreateSandboxRequest {
         command: vec!["true".to_owned()],
         envs: [("VERSION".to_owned(), caller.rng.random::<u64>().to_string())].into(),
         labels: [("from".to_owned(), TEMPLATE.to_owned())].into(),
+        // A claim changes the reservation if the ratio has changed since the instance started.
+        resources: Some(v1::Resources { cpu_millis: Some(200), memory_bytes: None }),
         ..Default::default()
     }
 }

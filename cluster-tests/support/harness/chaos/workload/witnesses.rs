@@ -16,7 +16,7 @@ use crate::{by_id, liveness_log};
 /// Concurrently live sandboxes.
 const LIVE: usize = 4;
 /// The minimum recovery timeout.
-const RECOVERY_SECONDS: u32 = 5;
+pub(super) const RECOVERY_SECONDS: u32 = 5;
 /// The maximum pause between steps.
 const PAUSE_MILLIS: u64 = 3_000;
 

@@ -1,10 +1,11 @@
 //! A host's kernel: it runs the processes that outlive the agent, and records when each workload ran.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use cluster_tests::chaos::oracle::Oracle;
+use cluster_tests::chaos::violation::{Breach, Invariant};
 use cluster_tests::liveness_log::Life;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
@@ -34,6 +35,10 @@ struct State {
     runs: Vec<Run>,
     /// The runs that began or ended since the last report.
     changed: Vec<usize>,
+    /// The last run that has had each device.
+    device_users: BTreeMap<String, usize>,
+    /// The starts with a device that was in use, since the last report.
+    breaches: Vec<Breach>,
 }
 
 /// One run of a workload, in true time.
@@ -97,6 +102,15 @@ impl Machine {
         let mut state = self.state.lock();
         state.runs.push(Run { sandbox_id, generation, start: world::now(), end: None });
         let number = state.runs.len() - 1;
+        // Unlike the runtime `oci`, the model starts such a sandbox, so that no guard hides a mistake of the leader.
+        for device in &spec.devices {
+            let last = state.device_users.insert(device.clone(), number);
+            if let Some(user) = last.map(|run| &state.runs[run]).filter(|run| run.end.is_none()) {
+                let what =
+                    format!("{} starts with {device}, which {} uses", spec.sandbox_id, user.sandbox_id);
+                state.breaches.push(Breach::of(Invariant::Capacity, what).about(&spec.sandbox_id));
+            }
+        }
         state.changed.push(number);
         number
     }
@@ -112,6 +126,9 @@ impl Machine {
         for number in std::mem::take(&mut state.changed) {
             let run = &state.runs[number];
             oracle.lives(&run.sandbox_id, run.generation, run.end.is_none());
+        }
+        for breach in state.breaches.drain(..) {
+            oracle.checked(Invariant::Capacity, Err(breach));
         }
     }
 

@@ -18,6 +18,7 @@ use std::time::Duration;
 use std::{fs, io};
 
 use cluster_tests::chaos::oracle::Oracle;
+use cluster_tests::chaos::workload::DEVICE_KIND;
 use cluster_tests::liveness_log::Life;
 use parking_lot::Mutex;
 use sandkeeper_agent_core::agent::{drive, open_ledger};
@@ -28,13 +29,14 @@ use sandkeeper_agent_runtimes::runtime::SandboxVolumes;
 use sandkeeper_agent_settings::{
     AgentConfig, Capacity, OnPressure, RuntimeConfig, SimulatedConfig, StoreAccess,
 };
+use sandkeeper_proto::v1::OfferedDevices;
 use sandkeeper_volumes::Volumes;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
 pub use self::kernel::inspect;
 use self::machine::Machine;
-use self::runtime::{ModelRuntime, Records};
+use self::runtime::{ModelRuntime, Offer, Records};
 use self::shim::Shim;
 pub use self::writer::WRITE_LOGS;
 
@@ -54,6 +56,10 @@ pub struct Options {
     pub start_time: Duration,
     /// The share of starts that fail, from 0 to 1.
     pub failure_rate: f64,
+    /// The number of devices that it offers.
+    pub devices: usize,
+    /// Whether it admits sandboxes by their reservations.
+    pub has_reservations: bool,
     /// How it reaches the store, if it has volumes.
     pub volumes: Option<StoreAccess>,
 }
@@ -82,11 +88,16 @@ pub struct Host {
     records: Records,
     runs: Arc<Mutex<Runs>>,
     has_volumes: bool,
+    offer: Offer,
 }
 
 impl Host {
     pub fn new(options: Options) -> Self {
-        let Options { name, pool, slots, cpus, servers, start_time, failure_rate, volumes } = options;
+        let Options { name, pool, slots, cpus, servers, start_time, failure_rate, volumes, .. } = options;
+        let names = (0..options.devices).map(|index| format!("{DEVICE_KIND}={index}")).collect();
+        let devices =
+            (options.devices > 0).then(|| watch::Sender::new(OfferedDevices { names, errors: Vec::new() }));
+        let offer = Offer { has_reservations: options.has_reservations, devices };
         let starts = SimulatedConfig { start_time, failure_rate, ..SimulatedConfig::default() };
         let runs = Arc::new(Mutex::new(Runs { servers, count: 0, refusals: 0 }));
         let mut config = AgentConfig {
@@ -112,6 +123,7 @@ impl Host {
             records: Records::default(),
             runs,
             has_volumes: volumes.is_some(),
+            offer,
         }
     }
 
@@ -128,7 +140,8 @@ impl Host {
         } else {
             SandboxVolumes::unavailable("this simulated agent has none".to_owned())
         };
-        let runtime = ModelRuntime::open(&config, self.starts, self.machine, self.records, volumes, exits)?;
+        let runtime =
+            ModelRuntime::open(&config, self.starts, self.offer, self.machine, self.records, volumes, exits)?;
         let Some(Started { control_nodes: nodes, mut tasks }) =
             Box::pin(ControlNodes::start(&config, &stop)).await?
         else {
@@ -149,6 +162,25 @@ impl Host {
         if rand::random() {
             // The agent does not sync this file. Its directory may not exist yet.
             let _ = fs::write(self.config.data_dir.join("lease.json"), "");
+        }
+    }
+
+    /// Stops offering a random device, and returns its name. `None` if it offers none.
+    pub fn withdraw_device(&self) -> Option<String> {
+        let mut withdrawn = None;
+        self.offer.devices.as_ref()?.send_modify(|OfferedDevices { names, .. }| {
+            withdrawn = (!names.is_empty()).then(|| names.remove(rand::random_range(0..names.len())));
+        });
+        withdrawn
+    }
+
+    /// Offers a withdrawn device again.
+    pub fn offer_device(&self, name: String) {
+        if let Some(devices) = &self.offer.devices {
+            devices.send_modify(|OfferedDevices { names, .. }| {
+                names.push(name);
+                names.sort();
+            });
         }
     }
 
@@ -194,7 +226,7 @@ impl Host {
         self.machine.kernel.mounted()
     }
 
-    /// Tells the oracle which workloads have begun or ended.
+    /// Tells the oracle which workloads have begun or ended, and whether two have had one device.
     pub fn report(&self, oracle: &Oracle) {
         self.machine.report(oracle);
     }

@@ -23,8 +23,8 @@ use sandkeeper_agent_runtimes::runtime::{
 use sandkeeper_agent_settings::{AgentConfig, SimulatedConfig};
 use sandkeeper_agent_shim::{Instructions, SandboxDir, VERSION};
 use sandkeeper_failpoints::{Mark, mark};
-use sandkeeper_proto::v1::{JobResult, JobTask};
-use tokio::sync::{mpsc, oneshot};
+use sandkeeper_proto::v1::{JobResult, JobTask, OfferedDevices};
+use tokio::sync::{mpsc, oneshot, watch};
 use tokio_util::sync::CancellationToken;
 
 use super::machine::Machine;
@@ -36,11 +36,19 @@ const LEASE_DEADLINE: Duration = Duration::from_secs(5);
 /// The sandboxes that a new agent finds, by id.
 pub(super) type Records = Arc<Mutex<BTreeMap<String, Arc<Shim>>>>;
 
+/// What differs between the runtimes of the agents.
+#[derive(Clone)]
+pub(super) struct Offer {
+    pub(super) has_reservations: bool,
+    pub(super) devices: Option<watch::Sender<OfferedDevices>>,
+}
+
 pub(super) struct ModelRuntime {
     /// The parent of the sandboxes' directories.
     dir: PathBuf,
     grace: Duration,
     starts: SimulatedConfig,
+    offer: Offer,
     machine: Arc<Machine>,
     records: Records,
     lease: Arc<LeaseFlusher>,
@@ -64,6 +72,7 @@ impl ModelRuntime {
     pub(super) fn open(
         config: &AgentConfig,
         starts: SimulatedConfig,
+        offer: Offer,
         machine: Arc<Machine>,
         records: Records,
         volumes: SandboxVolumes,
@@ -76,6 +85,7 @@ impl ModelRuntime {
             volumes: Arc::new(volumes),
             mounting: Mutex::default(),
             starts,
+            offer,
             machine,
             records,
             handles: Arc::default(),
@@ -170,13 +180,22 @@ impl ModelRuntime {
         self.volumes.keep_for(&shim.spec);
         self.watch(Arc::clone(shim), instructions);
         shim.sighup.notify_one();
-        Ok(Recovered { order, phase: Phase::Running, expired: false, lease_over: false })
+        Ok(Recovered { order, phase: Phase::Running, expired: false, lease_over: false, evicted: false })
     }
 }
 
 impl Resources for ModelRuntime {
     fn features(&self) -> Vec<String> {
-        ["jobs", "job-limits", "claim-namespace"].map(str::to_owned).into()
+        let reservations = self.offer.has_reservations.then_some("reservations");
+        ["jobs", "job-limits", "claim-namespace", "resize"]
+            .into_iter()
+            .chain(reservations)
+            .map(str::to_owned)
+            .collect()
+    }
+
+    fn devices(&self) -> Option<watch::Receiver<OfferedDevices>> {
+        self.offer.devices.as_ref().map(watch::Sender::subscribe)
     }
 
     /// There is nothing to probe, dial or measure.
