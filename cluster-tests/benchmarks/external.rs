@@ -36,6 +36,13 @@ enum Runner {
 
 pub const EXTERNAL: &[External] = &[
     External {
+        name: "cpu-share",
+        about: "Measure the CPU time of a fully reserved sandbox beside 20 busy, overcommitted ones",
+        details: "The sandboxes reserve two CPUs. Needs root, loop devices, crun, nft, iproute2 and busybox.\n\n\
+            Example: .ci/run --with containers cargo measure cpu-share",
+        runner: Runner::ClusterTest("measure_the_cpu_share_beside_busy_neighbours"),
+    },
+    External {
         name: "docker-start",
         about: "Measure the start of the template docker, with and without a warm instance",
         details: "Needs root, loop devices, crun, nft, iproute2, busybox, openssl, Node.js, zstd, docker-registry \
@@ -77,6 +84,13 @@ pub const EXTERNAL: &[External] = &[
         about: "Measure history lookups in a million events, without a cluster",
         details: "Takes minutes.\n\nExample: cargo measure history-index",
         runner: Runner::UnitTest("sandkeeper-control-api", "measure_history_lookup_in_a_million_events"),
+    },
+    External {
+        name: "idle-containers",
+        about: "Measure a command among 2,000 idle containers against one on an empty agent",
+        details: "SANDKEEPER_TEST_CONTAINERS sets another number. Needs root, loop devices, crun, nft, iproute2 and \
+            busybox.\n\nExample: .ci/run --with containers cargo measure idle-containers",
+        runner: Runner::ClusterTest("measure_a_command_among_idle_containers"),
     },
     External {
         name: "images",

@@ -2,6 +2,7 @@
 
 mod certificates;
 mod cli;
+mod devices;
 mod options;
 mod processes;
 mod security;

@@ -17,6 +17,7 @@ mod lifetime;
 mod load;
 mod node_data;
 mod release;
+mod reservations;
 mod retries;
 mod rolling_upgrade;
 mod secured_upgrade;

@@ -12,10 +12,13 @@ use crate::cluster_version::{wait_logged, wait_newest};
 use crate::load::{self, Load};
 use crate::release::{self, Release};
 use crate::workloads::{AGENTS, CONTAINERS, Workload, runs_containers};
-use crate::{history, retries, volumes};
+use crate::{history, reservations, retries, volumes};
 
 /// One agent of each runtime is upgraded before the nodes.
 const EARLY_AGENTS: usize = 2;
+/// The agents with the runtime `process` that are upgraded before and after the nodes.
+const EARLY_PROCESS_AGENT: usize = 0;
+const LATE_PROCESS_AGENT: usize = 2;
 /// The index of the agent for [`retries`]. It is upgraded last, because simulated sandboxes end with their agent.
 const SIMULATED: usize = AGENTS;
 
@@ -115,6 +118,10 @@ async fn upgrade(mut cluster: Cluster, from: Release) {
         }
     }
 
+    if from == release::FIFTH {
+        reservations::assert_refused(&cluster).await;
+    }
+
     cluster.stop_node(1);
     cluster.start_node(1);
     check(&cluster, "n1 upgraded").await;
@@ -143,10 +150,15 @@ async fn upgrade(mut cluster: Cluster, from: Release) {
         volumes::assert_not_placed(&cluster, "simulated").await;
     }
 
+    assert_eq!(reservations::reserved_on(&cluster, EARLY_PROCESS_AGENT, "early").await, 50);
+    assert_eq!(reservations::reserved_on(&cluster, LATE_PROCESS_AGENT, "before").await, 1_000);
+
     for agent in EARLY_AGENTS..AGENTS {
         restart_agent(&mut cluster, agent);
         check(&cluster, &format!("a{agent} upgraded")).await;
     }
+    assert_eq!(reservations::reserved_on(&cluster, LATE_PROCESS_AGENT, "after").await, 50);
+    assert_eq!(reservations::reserved_by(&cluster, "before").await, 1_000);
 
     assert_eq!(version, u64::from(sandkeeper_statemachine::CLUSTER_VERSION));
     if !lacks_volumes {

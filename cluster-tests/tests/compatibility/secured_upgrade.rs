@@ -71,6 +71,8 @@ fn upgrade_from(release: Release) {
         }
         cluster.set_binary(binary());
         cluster.stop_agent(0);
+        // The agent offers them as soon as the cluster version allows.
+        cluster.attach_devices(0);
         cluster.start_agent(0);
         cluster.wait_ready().await;
         assert_eq!(wait_newest(&cluster).await, u64::from(sandkeeper_statemachine::CLUSTER_VERSION));
@@ -84,6 +86,14 @@ fn upgrade_from(release: Release) {
         }
         let activity = cluster.cli("activity running --full").await;
         assert!(activity.contains("[redacted]") && !activity.contains(SECRET), "{activity}");
+        cluster.cli("quota set --cpu-overcommit 20 --devices 1").await;
+        eventually("a container gets a GPU", || async {
+            let ended = cluster
+                .try_cli(&format!("run --image {IMAGE} --cpu 1 --gpus 1 -- head -n1 /dev/nvidia0"))
+                .await;
+            if ended.stdout == "nvidia0\n" { Ok(()) } else { Err(format!("{ended:?}")) }
+        })
+        .await;
         cluster.assert_nobody_diverged();
         cluster.terminate_all().await;
     });

@@ -15,13 +15,13 @@ async fn start(slots: u64) -> Cluster {
     Cluster::start_with(ClusterOptions { slots, agent_flags, volumes, ..options }).await
 }
 
-pub(super) async fn json(cluster: &Cluster, line: &str) -> Value {
+pub async fn json(cluster: &Cluster, line: &str) -> Value {
     serde_json::from_str(&cluster.cli(&format!("-o json {line}")).await).unwrap()
 }
 
 /// Asserts that the output has all parts, with any spacing between their words.
 #[track_caller]
-pub(super) fn assert_shows(output: &str, parts: &[&str]) {
+pub fn assert_shows(output: &str, parts: &[&str]) {
     let words = output.split_whitespace().collect::<Vec<_>>().join(" ");
     for part in parts {
         assert!(words.contains(part), "{part:?} is missing in\n{output}");

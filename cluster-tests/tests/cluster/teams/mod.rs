@@ -1,7 +1,7 @@
 //! Many teams on one cluster: fair queues, rules for sandboxes, shared templates, usage, auditing and rotation.
 
 pub mod audit;
-mod command_line;
+pub mod command_line;
 mod containers;
 mod fair_capacity;
 mod habits;
