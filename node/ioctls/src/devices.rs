@@ -9,7 +9,10 @@ const BPF_PROG_TYPE_CGROUP_DEVICE: u32 = 15;
 const BPF_CGROUP_DEVICE: u32 = 6;
 /// The programs of descendants apply in addition to this one.
 const BPF_F_ALLOW_MULTI: u32 = 2;
+const BPF_DEVCG_DEV_BLOCK: u32 = 1;
 const BPF_DEVCG_DEV_CHAR: u32 = 2;
+const BPF_DEVCG_ACC_READ: u32 = 2;
+const BPF_DEVCG_ACC_WRITE: u32 = 4;
 
 // The opcodes of eBPF.
 const LOAD_WORD: u8 = 0x61;
@@ -32,10 +35,39 @@ struct Load {
     license: u64,
 }
 
+/// Allows a device. Creating a node of it is always allowed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Rule {
+    /// It is a block device, and not a character device.
+    pub is_block: bool,
+    /// Its major number.
+    pub major: u32,
+    /// Its minor number. `None`: any.
+    pub minor: Option<u32>,
+    /// It may be opened for reading.
+    pub read: bool,
+    /// It may be opened for writing.
+    pub write: bool,
+}
+
+impl Rule {
+    /// Allows all access to a character device.
+    pub fn new(major: u32, minor: Option<u32>) -> Self {
+        Self { is_block: false, major, minor, read: true, write: true }
+    }
+}
+
 /// Lets the processes in and below `group` use only these character devices. Each is a major and a minor number, or
 /// `None` for any minor number. This lasts as long as the group, and needs root.
 pub fn allow_only(group: BorrowedFd<'_>, devices: &[(u32, Option<u32>)]) -> io::Result<()> {
-    let program = compile(devices);
+    let rules: Vec<_> = devices.iter().map(|(major, minor)| Rule::new(*major, *minor)).collect();
+    restrict(group, &rules)
+}
+
+/// Like [`allow_only`], for any kind of device and access.
+pub fn restrict(group: BorrowedFd<'_>, rules: &[Rule]) -> io::Result<()> {
+    let program = compile(rules);
     let load = Load {
         kind: BPF_PROG_TYPE_CGROUP_DEVICE,
         length: program.len() as u32,
@@ -56,7 +88,7 @@ pub fn allow_only(group: BorrowedFd<'_>, devices: &[(u32, Option<u32>)]) -> io::
     if attached < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
 }
 
-fn compile(devices: &[(u32, Option<u32>)]) -> Vec<Instruction> {
+fn compile(rules: &[Rule]) -> Vec<Instruction> {
     // Register 1 points to three words: the access and the kind of device, and its two numbers.
     let kind = 2;
     let major = 3;
@@ -65,13 +97,17 @@ fn compile(devices: &[(u32, Option<u32>)]) -> Vec<Instruction> {
     let mask = |register, bits| Instruction(AND, register, 0, bits);
     let skip_unless = |register, value, count| Instruction(JUMP_IF_NOT_EQUAL, register, count, value);
     let verdict = |allows: bool| [Instruction(MOVE, 0, 0, allows.into()), Instruction(EXIT, 0, 0, 0)];
-    let mut program = vec![load(kind, 0), mask(kind, 0xffff), load(major, 4), load(minor, 8)];
-    for (its_major, its_minor) in devices {
+    let mut program = vec![load(major, 4), load(minor, 8)];
+    for rule in rules {
+        // The upper half has the requested access. A forbidden bit survives the mask, and the comparison then fails.
+        let forbidden =
+            (u32::from(!rule.read) * BPF_DEVCG_ACC_READ) | (u32::from(!rule.write) * BPF_DEVCG_ACC_WRITE);
+        program.extend([load(kind, 0), mask(kind, (forbidden << 16) | 0xffff)]);
+        let its_kind = if rule.is_block { BPF_DEVCG_DEV_BLOCK } else { BPF_DEVCG_DEV_CHAR };
         // A mismatch skips the remaining comparisons of this device, and the two instructions that allow it.
-        let rest = 2 + i16::from(its_minor.is_some());
-        program
-            .extend([skip_unless(kind, BPF_DEVCG_DEV_CHAR, rest + 1), skip_unless(major, *its_major, rest)]);
-        program.extend(its_minor.map(|number| skip_unless(minor, number, 2)));
+        let rest = 2 + i16::from(rule.minor.is_some());
+        program.extend([skip_unless(kind, its_kind, rest + 1), skip_unless(major, rule.major, rest)]);
+        program.extend(rule.minor.map(|number| skip_unless(minor, number, 2)));
         program.extend(verdict(true));
     }
     program.extend(verdict(false));
