@@ -57,7 +57,6 @@ pub(super) async fn change_ratios(mut caller: Caller) {
             ..Default::default()
         };
         let request = v1::SetQuotaRequest {
-            request_id: caller.request_id("c-"),
             namespace: namespace.to_owned(),
             default_quota: namespace.is_empty(),
             rules: Some(rules),
