@@ -2,13 +2,10 @@
 
 use std::ops::Range;
 
-use sandkeeper_vocabulary::tokens::{API_PREFIX, JOIN_PREFIX, PREVIEW_PREFIX, SANDBOX_PREFIX, VOLUME_PREFIX};
+use sandkeeper_vocabulary::tokens;
 
 use crate::e2b_key::E2B_KEY_PREFIX;
 
-/// The prefixes of the tokens that are recognized.
-const TOKEN_PREFIXES: [&str; 6] =
-    [API_PREFIX, JOIN_PREFIX, SANDBOX_PREFIX, PREVIEW_PREFIX, VOLUME_PREFIX, E2B_KEY_PREFIX];
 /// A shorter word is not a token.
 const MIN_TOKEN_BYTES: usize = 20;
 
@@ -17,7 +14,8 @@ type Finder = fn(&str, &str) -> Option<Range<usize>>;
 
 /// Finds tokens, the credentials in URLs, and private keys.
 pub(crate) fn find(text: &str) -> Vec<Range<usize>> {
-    let tokens = TOKEN_PREFIXES.into_iter().flat_map(|prefix| after_each(text, prefix, token));
+    let prefixes = tokens::PREFIXES.into_iter().chain([E2B_KEY_PREFIX]);
+    let tokens = prefixes.flat_map(|prefix| after_each(text, prefix, token));
     let urls = after_each(text, "://", url_credentials);
     tokens.chain(urls).chain(after_each(text, "PRIVATE KEY-----", private_key)).collect()
 }

@@ -12,3 +12,7 @@ pub const PREVIEW_PREFIX: &str = "skp_";
 pub const VOLUME_PREFIX: &str = "skv_";
 /// A gateway's token for uploading the files of a template's build.
 pub const BUILD_FILES_PREFIX: &str = "skf_";
+
+/// All of the above, for the code that hides tokens.
+pub const PREFIXES: [&str; 6] =
+    [API_PREFIX, JOIN_PREFIX, SANDBOX_PREFIX, PREVIEW_PREFIX, VOLUME_PREFIX, BUILD_FILES_PREFIX];

@@ -5,9 +5,7 @@ use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderValue, Method, StatusCode, Uri};
 use axum::response::{IntoResponse, Response};
 use sandkeeper_redaction::E2B_KEY_PREFIX;
-use sandkeeper_vocabulary::tokens::{
-    API_PREFIX, BUILD_FILES_PREFIX, JOIN_PREFIX, PREVIEW_PREFIX, SANDBOX_PREFIX, VOLUME_PREFIX,
-};
+use sandkeeper_vocabulary::tokens::{self, API_PREFIX};
 
 use super::headers::{self, COOKIE_NAME, Origin};
 use super::sharing::Sender;
@@ -19,16 +17,6 @@ pub(crate) const TOKEN_HEADER: &str = "e2b-traffic-access-token";
 /// The query parameter for a preview token.
 pub(super) const LINK_PARAMETER: &str = "sandkeeper_token";
 pub(super) const CLUSTER_TOKEN_PREFIXES: [&str; 2] = [API_PREFIX, E2B_KEY_PREFIX];
-/// The prefixes of the cluster's tokens and the gateway's.
-const TOKEN_PREFIXES: [&str; 7] = [
-    API_PREFIX,
-    E2B_KEY_PREFIX,
-    JOIN_PREFIX,
-    SANDBOX_PREFIX,
-    PREVIEW_PREFIX,
-    VOLUME_PREFIX,
-    BUILD_FILES_PREFIX,
-];
 /// No token is shorter.
 const SHORTEST_TOKEN: usize = 32;
 
@@ -90,7 +78,10 @@ pub(super) fn exchange_for_cookie(token: &str, origin: &Origin, target: &Uri, se
 fn has_token(text: &[u8]) -> bool {
     text.split(|byte| !byte.is_ascii_alphanumeric() && !b"-_".contains(byte)).any(|word| {
         word.len() >= SHORTEST_TOKEN
-            && TOKEN_PREFIXES.iter().any(|prefix| word.starts_with(prefix.as_bytes()))
+            && tokens::PREFIXES
+                .iter()
+                .chain(&[E2B_KEY_PREFIX])
+                .any(|prefix| word.starts_with(prefix.as_bytes()))
     })
 }
 

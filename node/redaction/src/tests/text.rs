@@ -13,6 +13,7 @@ fn control_characters_are_escaped() {
 fn errors_lose_their_secrets() {
     for (message, shown) in [
         ("no token `skt_0123456789-abcdefghij_Z`; retry", "no token `skt_[redacted]`; retry"),
+        ("upload with skf_0123456789-abcdefghij_Z", "upload with skf_[redacted]"),
         ("bad URL s3://KEY:se/cr@et@bucket/a", "bad URL s3://[redacted]@bucket/a"),
         (
             "cannot read -----BEGIN EC PRIVATE KEY-----\nAAAA\n-----END EC PRIVATE KEY-----: no such file",
