@@ -111,10 +111,13 @@ impl Draft {
                     key.boxes_of = known.boxes_of;
                 }
                 if is_permanent(known) || is_same {
-                    if key.boxes_of == known.boxes_of {
+                    // A key from before the cluster had devices gets that grant when its own origin adds it again.
+                    let gained = key.grants.devices.filter(|()| key.origin == known.origin);
+                    let grants = Grants { devices: known.grants.devices.or(gained), ..known.grants };
+                    key = SshKey { boxes_of: key.boxes_of, grants, ..known.clone() };
+                    if key == *known {
                         return Ok(());
                     }
-                    key = SshKey { boxes_of: key.boxes_of, ..known.clone() };
                 }
             }
             None => self.free_ssh_key_slot(namespace)?,

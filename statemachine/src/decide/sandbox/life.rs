@@ -247,6 +247,8 @@ impl Draft {
                 sandbox.id
             )));
         }
+        // The holder of a withdrawn device keeps running, but its next generation would wait for ever.
+        self.require_offered_devices(&sandbox.spec.template)?;
         if sandbox.status.phase != Phase::Failed && self.would_lose_capacity_to_queue(sandbox, context) {
             return Err(Rejection::FailedPrecondition(format!(
                 "cannot reset sandbox {}: no agent has free capacity, so it would lose its allocation to pending \

@@ -186,6 +186,7 @@ impl Draft {
                 agent.schedulable()
                     && context.is_responsive(&agent.spec.agent_id)
                     && capabilities.missing(&shape).is_none()
+                    && agent.offers_devices_of(instance)
                     && self.has_capacity_for_claim(agent, instance, &shape, context)
                     && (!is_foreign_job || capabilities.features.contains(Capabilities::CLAIM_NAMESPACE))
             }) && self.principal.as_ref().is_none_or(|principal| state.may_enter(principal, instance).is_ok())

@@ -327,6 +327,11 @@ impl State {
         let closed = self.agents_with_instances().filter(|agent| !agent.schedulable());
         let of_agents = closed.flat_map(move |agent| self.instances_on(agent));
         let of_agents = of_agents.filter(|sandbox| sandbox.status.phase != Phase::Terminating);
+        let with_devices = self.agents_with_instances().filter(|agent| !agent.held_devices.is_empty());
+        let withdrawn = with_devices.flat_map(move |agent| {
+            self.instances_on(agent)
+                .filter(|sandbox| sandbox.status.phase != Phase::Terminating && !agent.offers_devices_of(sandbox))
+        });
         let golden = self.warm.groups.values().flat_map(|group| &group.0[Readiness::Golden as usize]);
         let golden = golden.map(|(_, id)| self.indexed_sandbox(id));
         let defective = golden.filter_map(|golden| Some((golden, self.golden_defect(golden)?)));
@@ -340,6 +345,7 @@ impl State {
             .chain(replaced.map(|sandbox| (sandbox, "it is outdated")))
             .chain(defective)
             .chain(of_agents.map(|sandbox| (sandbox, "its agent takes no new sandboxes")))
+            .chain(withdrawn.map(|sandbox| (sandbox, "its agent no longer offers its device")))
     }
 
     /// The agents on which warm instances hold allocations.

@@ -157,6 +157,29 @@ fn a_changed_list_of_devices_disturbs_no_sandbox() {
 }
 
 #[test]
+fn the_holder_of_a_withdrawn_device_is_not_reset() {
+    let mut world = fleet([host("a1", 8, &GPUS[..1])]);
+    world.must(make(with("box", &["gpu"])));
+    world.settle();
+    world.must(registering(host("a1", 8, &[])));
+    assert!(world.rejection(Command::ResetSandbox(by_name("box"))).contains("offers devices of the kind gpu"));
+}
+
+#[test]
+fn an_instance_with_a_withdrawn_device_is_replaced_and_never_claimed() {
+    let mut world = fleet([host("a1", 8, &GPUS)]);
+    world.must(define("platform/py", template_of(with("py", &["gpu"])), 1, 1));
+    world.settle();
+    world.must(registering(host("a1", 8, &GPUS[1..])));
+    let cold = world.clone().created(from("py", "platform/cold"));
+    assert_eq!(cold.assigned_devices().join(" "), GPUS[1]);
+    world.settle();
+    let warm = world.created(from("py", "platform/warm"));
+    assert!(warm.spec.template.is_claimed());
+    assert_eq!(warm.assigned_devices().join(" "), GPUS[1]);
+}
+
+#[test]
 fn every_route_needs_the_grant() {
     let mut world = fleet([host("a1", 16, &["a.com/gpu=0", "a.com/gpu=1", "a.com/gpu=2", "a.com/gpu=3"])]);
     let granted = operator(Grants { devices: Some(()), ..Grants::ALL });
