@@ -201,7 +201,7 @@ fn overcommit_watcher(
     }
     let gauge = Gauge::all(&**runtime).into_iter().find(|gauge| gauge.resource == Resource::Memory)?;
     Some(Watcher {
-        enclosure: Arc::new(Enclosure::new(&gauge, config.capacity)),
+        enclosure: Arc::new(Enclosure::new(&gauge, config)),
         gauge,
         reports: config.on_pressure != OnPressure::Ignore,
         evicts: config.on_pressure == OnPressure::Evict,

@@ -51,6 +51,11 @@ impl Load {
         self.has_busy_cpus || self.has_busy_memory
     }
 
+    /// Whether the sandboxes use much of their usable memory.
+    pub fn has_busy_memory(self) -> bool {
+        self.has_busy_memory
+    }
+
     /// Records that the sandboxes use `used_millis` of `total_millis`.
     pub fn record_cpu(&mut self, used_millis: u64, total_millis: u64) {
         self.has_busy_cpus = BUSY_CPU.holds(self.has_busy_cpus, used_millis, total_millis);
@@ -71,6 +76,8 @@ pub struct Budget {
     pub used: u64,
     /// What they may hold before evictions begin.
     pub usable: u64,
+    /// What they can hold before the host itself runs short.
+    ceiling: u64,
     margin: u64,
     cpus: u64,
 }
@@ -81,18 +88,19 @@ impl Budget {
         let total = outer.iter().map(|supply| supply.total).min()?;
         let spare = outer.iter().map(|supply| Resource::Memory.headroom(*supply)).min()?;
         let margin = (MARGIN_PER_CPU * (cpus + 1)).min(total / 8);
-        let usable = capacity.memory_bytes.min((used + spare).saturating_sub(margin));
-        Some(Self { used, usable, margin, cpus })
+        let ceiling = used + spare;
+        let usable = capacity.memory_bytes.min(ceiling.saturating_sub(margin));
+        Some(Self { used, usable, ceiling, margin, cpus })
     }
 
     pub fn is_exceeded(self) -> bool {
         self.used > self.usable
     }
 
-    /// The kernel's limit, which is `current` now. A lower limit must not itself make the kernel kill, and one that outlasts
-    /// the agent must leave space for all that is `reserved`.
+    /// The kernel's limit, which is `current` now. A lower limit must not itself make the kernel kill. It leaves space for
+    /// all that is `reserved`, as far as the host has that.
     pub(super) fn limit(self, current: u64, reserved: u64) -> u64 {
-        (self.usable + self.margin).max(current.min(self.used + self.margin)).max(reserved)
+        (self.usable + self.margin).max(current.min(self.used + self.margin)).max(reserved.min(self.ceiling))
     }
 
     /// Where version 2 begins to slow allocations down. The kernel's delay grows with the square of the excess, so a wider
@@ -159,7 +167,12 @@ mod tests {
         assert!(squeezed.is_exceeded());
         assert_eq!(squeezed.limit(20_000 * MIB, 0), 2_768 * MIB);
         assert_eq!(squeezed.limit(2_100 * MIB, 0), 2_100 * MIB, "it does not follow their growth");
-        assert_eq!(squeezed.limit(2_100 * MIB, 5_000 * MIB), 5_000 * MIB);
+    }
+
+    #[test]
+    fn reservations_raise_the_limit_only_as_far_as_the_host_has_memory() {
+        assert_eq!(budget(0, 1_000, 20_000).limit(u64::MAX, 5_000 * MIB), 5_000 * MIB);
+        assert_eq!(budget(0, 24_000, 20_000).limit(u64::MAX, 24_000 * MIB), (20_000 - 256) * MIB);
     }
 
     #[test]

@@ -98,5 +98,6 @@ fn counters(group: &Group) -> Option<MemoryCounters> {
         may_have_inner_ooms: inner_ooms == 0 && group.has_exhausted_memory_limit(),
         peak: supply::number(&group.path, &["memory.peak", "memory.max_usage_in_bytes"])?,
         used: supply::number(&group.path, &["memory.current", "memory.usage_in_bytes"])?,
+        held: supply::memory_held(&group.path).unwrap_or(0),
     })
 }

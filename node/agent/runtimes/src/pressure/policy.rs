@@ -61,6 +61,8 @@ pub(super) struct MemoryCounters {
     /// Of its whole life, with the page cache.
     pub(super) peak: u64,
     pub(super) used: u64,
+    /// Without the page cache.
+    pub(super) held: u64,
 }
 
 impl Demand {
@@ -186,10 +188,12 @@ pub(super) fn caused_kill(supply: Supply, before: MemoryCounters, now: MemoryCou
 
 /// Whether the kernel has killed a process of a sandbox that has exceeded `reserved`, and not for the sandbox's own limit.
 pub(super) fn was_killed_beyond(reserved: u64, before: MemoryCounters, now: MemoryCounters) -> bool {
+    // An old peak may have been the page cache.
+    let has_new_peak = now.peak > before.peak.max(reserved);
     now.kills > before.kills
         && now.inner_ooms == before.inner_ooms
         && !now.may_have_inner_ooms
-        && now.peak > reserved
+        && (has_new_peak || before.held.max(now.held) > reserved)
 }
 
 #[cfg(test)]
@@ -299,6 +303,8 @@ mod tests {
         assert!(was_killed_beyond(99, before, killed));
         assert!(!was_killed_beyond(100, before, killed));
         assert!(!was_killed_beyond(99, killed, killed), "an old kill");
+        assert!(!was_killed_beyond(99, MemoryCounters { kills: 0, ..killed }, killed), "an old peak");
+        assert!(was_killed_beyond(99, MemoryCounters { kills: 0, held: 100, ..killed }, killed));
         assert!(!was_killed_beyond(99, before, MemoryCounters { inner_ooms: 1, ..killed }));
         assert!(!was_killed_beyond(99, before, MemoryCounters { may_have_inner_ooms: true, ..killed }));
     }

@@ -58,6 +58,12 @@ pub(crate) fn within_reservation(reserved: u64, total: u64) -> i32 {
     (MAX - 1 - share(reserved, total)).max(*SUPERVISOR + MAX - TASK_DISTANCE).min(MAX)
 }
 
+/// What replaces `score` while its sandbox exceeds its reservation, so that even a small process ranks above all within one.
+/// The supervisor keeps its lower score.
+pub(crate) fn beyond_reservation(score: i32) -> i32 {
+    if score > *SUPERVISOR { MAX } else { score }
+}
+
 /// The score of commands, build steps and cases beside a workload with this score.
 pub(super) fn of_tasks(workload: i32) -> i32 {
     match workload - *SUPERVISOR {

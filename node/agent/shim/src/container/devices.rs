@@ -70,8 +70,12 @@ pub(super) fn restrict(container: &ContainerSpec, devices: &Devices, groups: &[G
         }
         (None, None) => Err(io::Error::other("the agent has no control groups")),
     };
-    // A container cannot create nodes, so it depends on the rules only for a node that it may not use in full.
-    if devices.nodes.iter().all(|node| node.read && node.write) { Ok(()) } else { restricted }
+    if need_rules(devices) { restricted } else { Ok(()) }
+}
+
+/// A container cannot create nodes, so it depends on the rules only for a node that it may not use in full.
+pub(super) fn need_rules(devices: &Devices) -> bool {
+    devices.nodes.iter().any(|node| !node.read || !node.write)
 }
 
 fn restrict_v1(group: &Path, rules: &[Rule]) -> io::Result<()> {

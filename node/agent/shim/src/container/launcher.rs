@@ -111,6 +111,9 @@ fn run(
         if joins_groups && container.nesting.is_none() {
             devices::restrict(container, devices, &spec.groups)
                 .map_err(StageError::context("cannot enforce the permissions of the devices"))?;
+        } else if joins_groups && !devices_are_restricted && devices::need_rules(devices) {
+            let cause = io::Error::other("with nesting, that needs cgroup v2 or runc");
+            return Err(StageError::context("cannot enforce the permissions of the devices")(cause));
         }
     }
     let users =
