@@ -114,7 +114,8 @@ impl Watcher {
         }
         if is_new_period {
             let running = self.running().await;
-            self.with_enclosure(move |enclosure| enclosure.correct_scores(&running, load.has_busy_memory())).await;
+            self.with_enclosure(move |enclosure| enclosure.correct_scores(&running, load.has_busy_memory()))
+                .await;
         }
         interval
     }

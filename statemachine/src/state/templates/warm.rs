@@ -329,8 +329,9 @@ impl State {
         let of_agents = of_agents.filter(|sandbox| sandbox.status.phase != Phase::Terminating);
         let with_devices = self.agents_with_instances().filter(|agent| !agent.held_devices.is_empty());
         let withdrawn = with_devices.flat_map(move |agent| {
-            self.instances_on(agent)
-                .filter(|sandbox| sandbox.status.phase != Phase::Terminating && !agent.offers_devices_of(sandbox))
+            self.instances_on(agent).filter(|sandbox| {
+                sandbox.status.phase != Phase::Terminating && !agent.offers_devices_of(sandbox)
+            })
         });
         let golden = self.warm.groups.values().flat_map(|group| &group.0[Readiness::Golden as usize]);
         let golden = golden.map(|(_, id)| self.indexed_sandbox(id));

@@ -218,7 +218,8 @@ mod tests {
             let dir = tempfile::tempdir().unwrap();
             let limit = || supply::number(dir.path(), &[V1_LIMIT]);
             fs::write(dir.path().join(V1_LIMIT), original.to_string()).unwrap();
-            let enclosure = enforced(Hierarchy::V1(vec![(Controller::Memory, dir.path().to_owned())]), dir.path());
+            let enclosure =
+                enforced(Hierarchy::V1(vec![(Controller::Memory, dir.path().to_owned())]), dir.path());
             assert_eq!(limit(), Some(expected));
             enclosure.lift().unwrap();
             assert_eq!(limit(), Some(original));

@@ -162,7 +162,9 @@ fn the_holder_of_a_withdrawn_device_is_not_reset() {
     world.must(make(with("box", &["gpu"])));
     world.settle();
     world.must(registering(host("a1", 8, &[])));
-    assert!(world.rejection(Command::ResetSandbox(by_name("box"))).contains("offers devices of the kind gpu"));
+    assert!(
+        world.rejection(Command::ResetSandbox(by_name("box"))).contains("offers devices of the kind gpu")
+    );
 }
 
 #[test]
