@@ -3,7 +3,6 @@
 use serde::{Deserialize, Serialize};
 
 use crate::encoding::tags;
-use crate::spec::shared_spec::SharedSpec;
 use crate::values::resources::Resources;
 
 /// The terms of a sandbox's wait. The default is a plain wait for capacity, and is not stored.
@@ -32,14 +31,6 @@ pub(crate) struct Need {
     pub devices: Option<u64>,
     /// The sizes of the volumes that were created with a new sandbox.
     pub storage_bytes: u64,
-}
-
-impl Need {
-    /// What an existing sandbox with this spec needs in order to start again.
-    pub(crate) fn to_start(spec: &SharedSpec) -> Self {
-        let devices = Some(spec.options().device_count()).filter(|count| *count > 0);
-        Self { is_new: false, resources: spec.resources, devices, storage_bytes: 0 }
-    }
 }
 
 /// How a request is undone if it waits in vain.

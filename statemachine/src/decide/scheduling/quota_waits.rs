@@ -37,6 +37,14 @@ pub(in crate::decide) struct QuotaWait {
     pub reason: String,
 }
 
+impl Need {
+    /// What an existing sandbox with this spec needs in order to start again.
+    pub(in crate::decide) fn to_start(spec: &SharedSpec) -> Self {
+        let devices = Some(spec.options().device_count()).filter(|count| *count > 0);
+        Self { is_new: false, resources: spec.resources, devices, storage_bytes: 0 }
+    }
+}
+
 impl State {
     /// The quota that a new sandbox with this spec needs. Its volumes must exist.
     fn need_of(&self, spec: &SharedSpec) -> Need {
