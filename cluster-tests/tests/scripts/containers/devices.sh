@@ -28,7 +28,7 @@ holders() { query '.agent.devices[]? | .sandbox // "" | select(. != "")' agents 
 assigned() { query '.sandbox.assigned_devices[]?' get "$@"; }
 
 # difference WITHOUT WITH: the lines that only one of two descriptions has.
-difference() { diff <(sort -u <<<"$1") <(sort -u <<<"$2") | grep '^[<>]'; }
+difference() { { diff <(sort -u <<<"$1") <(sort -u <<<"$2") || true; } | grep '^[<>]' | sort; }
 
 # same WHAT EXPECTED FOUND
 same() { [[ $2 == "$3" ]] || fail "$1 differs from podman's container: $(diff <(echo "$2") <(echo "$3"))"; }
@@ -284,7 +284,7 @@ no_route_gives_a_device_without_the_grant() {
     denied update running --env LD_PRELOAD=/tmp/library.so
     denied exec running -- true
     prints 'running stopped' query '[.sandboxes[].name] | sort[]' list
-    prints 2 query '[.agent.devices[] | select(.sandbox_id // "" != "")] | length' agents get a0
+    prints 2 query '[.agent.devices[] | select((.sandbox_id // "") != "")] | length' agents get a0
 
     SANDKEEPER_TOKEN=$(cat plain.token) sk run --image "$image" -- true
     SANDKEEPER_TOKEN=$granted sk start stopped --wait
