@@ -96,19 +96,7 @@ impl RunningTask {
             match output? {
                 Output::Result(result) => {
                     bytes += result.encoded_len();
-                    merged.processes.extend(result.processes);
-                    merged.files.extend(result.files);
-                    merged.file_events.extend(result.file_events);
-                    if !result.watcher_id.is_empty() {
-                        merged.watcher_id = result.watcher_id;
-                    }
-                    if !result.image_digest.is_empty() {
-                        merged.image_digest = result.image_digest;
-                    }
-                    merged.stats = result.stats.or(merged.stats);
-                    merged.build_log = result.build_log.or(merged.build_log);
-                    merged.egress_log = result.egress_log.or(merged.egress_log);
-                    merged.truncated |= result.truncated;
+                    merge(&mut merged, result);
                     if bytes > MAX_RESULT_BYTES
                         || merged.processes.len() + merged.files.len() + merged.file_events.len()
                             > MAX_RESULT_ENTRIES
@@ -125,6 +113,43 @@ impl RunningTask {
             }
         }
         Ok(merged)
+    }
+}
+
+/// Appends the lists of a result to those of the earlier ones. Its other fields replace theirs if they are set.
+fn merge(merged: &mut v1::TaskResult, result: v1::TaskResult) {
+    // Every field is named, so that the compiler reports a new one.
+    let v1::TaskResult {
+        processes,
+        files,
+        file_events,
+        stats,
+        truncated,
+        watcher_id,
+        build_log,
+        egress_log,
+        image_digest,
+        layer_lost,
+        // The callers of jobs, builds and listeners read the outputs one by one.
+        job: _,
+        build: _,
+        listener: _,
+    } = result;
+    merged.processes.extend(processes);
+    merged.files.extend(files);
+    merged.file_events.extend(file_events);
+    merged.truncated |= truncated;
+    merged.stats = stats.or(merged.stats.take());
+    merged.build_log = build_log.or(merged.build_log.take());
+    merged.egress_log = egress_log.or(merged.egress_log.take());
+    for (field, text) in [
+        (&mut merged.watcher_id, watcher_id),
+        (&mut merged.image_digest, image_digest),
+        (&mut merged.layer_lost, layer_lost),
+    ] {
+        if !text.is_empty() {
+            *field = text;
+        }
     }
 }
 
@@ -198,6 +223,13 @@ mod tests {
         }
         drop(agent);
         RunningTask::new(v1::ExecStarted::default(), tunnel, CancellationToken::new()).finish().await
+    }
+
+    #[tokio::test]
+    async fn the_loss_of_a_layer_reaches_the_caller() {
+        let lost = v1::TaskResult { layer_lost: "a power cut".to_owned(), ..Default::default() };
+        let outputs = vec![Output::Result(lost.clone()), Output::Exited(v1::ExecExited::default())];
+        assert_eq!(finished(outputs).await.unwrap(), lost);
     }
 
     #[tokio::test]
