@@ -47,6 +47,8 @@ async fn the_hello_identifies_the_agent_and_every_node_gets_heartbeats() {
             "activity-controls",
             "resize",
             "save-memory",
+            "reservations",
+            "enforced-reservations",
             "machine=simulated"
         ]
     );

@@ -226,9 +226,8 @@ fn a_restart_changes_only_the_ratios_that_it_is_given() {
     let ports = Ports::consecutive(10);
     let ask = |line: &str| {
         let mut command = command(&line.split(' ').collect::<Vec<_>>());
-        succeed(
-            &command.arg(format!("--servers={}", ports.socket(0))).output().expect("the binary can be run"),
-        )
+        command.env("SANDKEEPER_SERVERS", ports.socket(0).to_string());
+        succeed(&command.output().expect("the binary can be run"))
     };
     let json = |line: &str| -> serde_json::Value {
         serde_json::from_str(&ask(&format!("{line} -o json"))).expect("it is JSON")

@@ -233,7 +233,8 @@ fn named_by(field: &FieldDescriptor) -> Option<Named> {
         | ("Egress", "allow")
         // The name of a mounted image is looked up like that of the sandbox's own.
         // A host directory belongs to an agent. `oci::host_dirs` tests whom it is offered to.
-        | ("SandboxOptions", "egress_deny" | "mount_images" | "mount_hosts")
+        // A request names only kinds of devices.
+        | ("SandboxOptions", "egress_deny" | "mount_images" | "mount_hosts" | "devices")
         // The id is only compared with that of the named secret.
         | ("SetSecretRequest", "value" | "expected_secret_id")
         // A gateway may name any. The test checks separately that a user may not.

@@ -22,7 +22,7 @@ enum Step {
     Command {
         session: u64,
         term: u64,
-        body: Body,
+        body: Box<Body>,
     },
     Reopen {
         session: u64,
@@ -95,7 +95,7 @@ fn any_body() -> impl Strategy<Value = Body> {
 fn any_step() -> impl Strategy<Value = Step> {
     prop_oneof![
         8 => (0..SESSIONS, 0u64..4, any_body())
-            .prop_map(|(session, term, body)| Step::Command { session, term, body }),
+            .prop_map(|(session, term, body)| Step::Command { session, term, body: Box::new(body) }),
         1 => (0..SESSIONS).prop_map(|session| Step::Reopen { session }),
         6 => (any::<usize>(), prop::bool::weighted(0.8)).prop_map(|(at, well)| Step::ForkResponse { at, well }),
         2 => any::<usize>().prop_map(|at| Step::Ended { at }),
@@ -164,7 +164,7 @@ impl World {
 
     fn step(&mut self, step: Step) {
         match step {
-            Step::Command { session, term, body } => self.command(session, term, body),
+            Step::Command { session, term, body } => self.command(session, term, *body),
             Step::Reopen { session } => {
                 let newest = self.sessions.into_iter().max().unwrap() + 1;
                 let old = std::mem::replace(&mut self.sessions[session as usize], newest);

@@ -155,7 +155,7 @@ impl Lifecycle for NativeRuntime {
                 claims.during_create(&id, Box::pin(containers.create(order))).await
             }
             Kind::Process(config) => {
-                claims.during_create(&id, process::create(&self.shims, config, order)).await
+                claims.during_create(&id, Box::pin(process::create(&self.shims, config, order))).await
             }
         }
     }

@@ -117,7 +117,7 @@ impl Api {
         // The source must be resumed even if the caller disconnects. The call's deadline ends the task.
         let api = self.clone();
         let forking = tokio::spawn(in_current_trace(async move {
-            let forked = api.unless_cut_off(api.save_and_copy(copy, &id, &call)).await.flatten();
+            let forked = api.unless_cut_off(Box::pin(api.save_and_copy(copy, &id, &call))).await.flatten();
             if forked.is_err() {
                 api.resume_source(id, CauseKind::Fork, call).await;
             }
