@@ -298,8 +298,7 @@ impl Server {
                 }
                 if let Some(Task::ShutDown(_)) = task {
                     self.table.refresh();
-                    self.shutdown =
-                        Shutdown::begin(self.table.running(), peer, self.config.workload.is_some());
+                    self.shutdown.begin(self.table.running(), peer, self.config.workload.is_some());
                     continue;
                 }
                 // A command would be killed at once. Its caller learns that the sandbox is not running.

@@ -1,5 +1,6 @@
 //! Waits for the processes that a stop has signalled. The sandbox's guard enforces the grace period.
 
+use std::collections::HashSet;
 use std::time::{Duration, Instant};
 
 use fork::Signal;
@@ -17,7 +18,7 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(10);
 #[derive(Default)]
 pub(super) struct Shutdown {
     /// The signalled process groups that still have members. A shell may exit long before the server that it has started.
-    groups: Vec<Pid>,
+    groups: HashSet<Pid>,
     /// The agent, if it waits for them.
     caller: Option<Peer>,
 }
@@ -25,12 +26,14 @@ pub(super) struct Shutdown {
 impl Shutdown {
     /// Signals those of `processes` that have a name or a terminal. `holds_sandbox`: the sandbox lasts until this supervisor
     /// exits, so the agent need not wait.
+    ///
+    /// A repeated request keeps the groups of the first. Their shells may have exited, and are then not in `processes`.
     pub(super) fn begin<'a>(
+        &mut self,
         processes: impl Iterator<Item = (&'a v1::Process, Origin)>,
         mut caller: Peer,
         holds_sandbox: bool,
-    ) -> Self {
-        let mut groups = Vec::new();
+    ) {
         for (process, origin) in processes {
             let is_named = !process.name.is_empty();
             if is_named {
@@ -42,16 +45,15 @@ impl Shutdown {
             if is_named || process.terminal {
                 // A stopped process would not handle the signal.
                 origin.signal(Signal::CONT);
-                groups.extend(origin.groups().filter_map(Pid::from_raw));
+                self.groups.extend(origin.groups().filter_map(Pid::from_raw));
             }
         }
         caller.send(message::started(None, 0));
         caller.flush();
-        let mut shutdown = Self { groups, caller: Some(caller) };
+        self.caller = Some(caller);
         if holds_sandbox {
-            shutdown.release_caller();
+            self.release_caller();
         }
-        shutdown
     }
 
     /// When [`Self::update`] must be called next.

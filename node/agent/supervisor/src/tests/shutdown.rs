@@ -36,12 +36,17 @@ fn the_sandbox_lasts_until_named_processes_and_terminals_have_exited() {
     let unnamed = supervisor.call(detached("", shell("exec sleep 600"))).started().process.unwrap().pid;
 
     assert_eq!(supervisor.call(Task::ShutDown(ShutDownTask {})).finish().code(), 0);
+    eventually("the shells have exited", || {
+        supervisor.list().iter().all(|process| process.pid == unnamed || process.exit_code.is_some())
+    });
     tree::signal_process(supervisor.child.id() as i32, Signal::TERM);
     for name in ["signalled-TERM", "signalled-HUP"] {
         eventually(name, || supervisor.path(name).exists());
     }
-    // It still responds.
-    assert_eq!(supervisor.call(Task::ShutDown(ShutDownTask {})).finish().code(), 0);
+    // An agent that has restarted repeats the request. The supervisor responds, and goes on waiting.
+    for _ in 0..2 {
+        assert_eq!(supervisor.call(Task::ShutDown(ShutDownTask {})).finish().code(), 0);
+    }
     assert!(exists(unnamed));
     fs::write(supervisor.path("done"), "").unwrap();
     assert_eq!(supervisor.child.wait().unwrap().code(), Some(0));
