@@ -91,8 +91,8 @@ process() {
     fail "$2 has no process $1"
 }
 
-# holds PID MIB
-holds() { awk -v least=$(($2 << 10)) '/^RssAnon/ { held = $2 } END { exit held < least }' "/proc/$1/status"; }
+# holds PID MIB. The counters in `status` would lag by up to 64 page faults, each of which may be a huge page.
+holds() { awk -v least=$(($2 << 10)) '/^Anonymous/ { held = $2 } END { exit held < least }' "/proc/$1/smaps_rollup"; }
 
 holds_or_is_dead() { holds "$@" || ! grep -q ^RssAnon "/proc/$1/status"; }
 
