@@ -3,7 +3,7 @@
 
 ARG DEBIAN=docker.io/library/debian:bookworm-slim
 
-FROM rust:1.95-slim-bookworm AS build
+FROM rust:1.100-slim-bookworm AS build
 # The base image provides Rust and the C compiler that some dependencies need.
 WORKDIR /src
 COPY . .

@@ -50,7 +50,7 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 180
     container: &privileged
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       # The tests create namespaces, control groups, loop devices and overlays, which cannot be on the container's own overlay.
       options: --privileged --init --cgroupns host --volume /dev:/dev --volume /tmp
     steps:
@@ -70,7 +70,7 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 90
     container:
-      image: rust:1.95-slim-bookworm
+      image: rust:1.100-slim-bookworm
       options: --init
     steps:
       - run: apt-get update && apt-get install -y --no-install-recommends curl
@@ -91,7 +91,7 @@ jobs:
     timeout-minutes: 180
     container:
       # A program linked on the runner itself would need a newer glibc.
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       options: --privileged --init --cgroupns host --volume /tmp
     steps:
       - uses: actions/checkout@v7

@@ -22,6 +22,6 @@ jobs:
           persist-credentials: false
       - uses: EmbarkStudios/cargo-deny-action@v2
         with:
-          rust-version: "1.95"
+          rust-version: "1.100"
           command: check advisories licenses bans sources
           arguments: --locked

@@ -20,7 +20,7 @@ test "$(rg -l found) $(fd archive)" = 'file archive.zip'
 uv run --quiet --no-project --with idna python -c 'import idna'
 
 # The build has not fallen back to Debian's Node.js.
-test "$(node -p 'parseInt(process.versions.node)')" = 24
+test "$(node -p 'parseInt(process.versions.node)')" = 26
 test "$(command -v npm)" = /usr/local/bin/npm
 npm install --global --no-audit semver@7
 test "$(semver 1.2.3) $(npx --no semver 1.2.4)" = '1.2.3 1.2.4'
