@@ -11,7 +11,6 @@
 #![allow(clippy::print_stdout, reason = "a program that reports")]
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "it measures")]
 
-use std::convert::Infallible;
 use std::time::{Duration, Instant};
 
 use clap::Parser;
@@ -153,7 +152,7 @@ fn refold(entries: &[Entry], expected: &State) {
 }
 
 fn read(chunks: Vec<Vec<u8>>, expected: &State) {
-    let state = State::from_snapshot_chunks(chunks.into_iter().map(Ok::<_, Infallible>));
+    let state = State::from_snapshot_chunks(chunks.into_iter().map(Ok::<_, !>));
     assert_eq!(state.expect("it was written").state_digest(), expected.state_digest());
 }
 

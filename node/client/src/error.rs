@@ -161,9 +161,9 @@ impl Refusal {
             code: status.code(),
             message: status.message().to_owned(),
             reason: info.map(|info| info.reason.clone()),
-            details: info
-                .map(|info| info.metadata.iter().map(|(key, value)| (key.clone(), value.clone())).collect())
-                .unwrap_or_default(),
+            details: info.map_or_default(|info| {
+                info.metadata.iter().map(|(key, value)| (key.clone(), value.clone())).collect()
+            }),
             violations: details.bad_request().map_or_else(Vec::new, |bad| {
                 let convert = |violation: &tonic_types::FieldViolation| FieldViolation {
                     field: violation.field.clone(),

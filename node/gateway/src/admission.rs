@@ -3,7 +3,6 @@
 //! The router gives each request an [`Admission`], and keeps it until the response has ended. The extractor that
 //! authenticates the request names its owner. Everything that the request holds from then on counts for that owner.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 
 use axum::extract::FromRequestParts;
@@ -160,9 +159,9 @@ impl AsRef<[u8]> for Unsent {
 }
 
 impl<S: Send + Sync> FromRequestParts<S> for Admission {
-    type Rejection = Infallible;
+    type Rejection = !;
 
-    async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, Infallible> {
+    async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, !> {
         Ok(Self::from_extensions(&parts.extensions))
     }
 }

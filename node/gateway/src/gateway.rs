@@ -1,7 +1,6 @@
 //! What all routes share: the connection to the cluster, the settings and the signing key.
 
 use std::collections::HashMap;
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -51,7 +50,7 @@ struct Shared {
     client: Client,
     key: RwLock<SigningKey>,
     /// By namespace.
-    rules: Cache<Arc<v1::SandboxRules>, Infallible>,
+    rules: Cache<Arc<v1::SandboxRules>, !>,
     identities: Identities,
     /// By sandbox id. Warm instances are left out, because a claim may change their namespace.
     facts: Mutex<HashMap<String, SandboxFacts>>,

@@ -3,7 +3,6 @@
 //! Each resume or start names the revision at which the sandbox was seen idle. Requests and gateways can therefore race
 //! with each other and with the owner: one change succeeds, and the others reread the sandbox.
 
-use std::convert::Infallible;
 use std::time::Duration;
 
 use sandkeeper_client::v1::Phase;
@@ -76,7 +75,7 @@ pub(crate) async fn wake(client: &Client, sandbox_id: &str) -> Result<v1::Sandbo
 
 /// Run this beside a stream that was just opened. The stream may have arrived after the agent reported the sandbox as idle,
 /// but before the freeze, and would then hang.
-pub(crate) async fn undo_late_suspend(client: &Client, sandbox_id: &str) -> Infallible {
+pub(crate) async fn undo_late_suspend(client: &Client, sandbox_id: &str) -> ! {
     for pause in LATE_CHECKS {
         sleep(pause).await;
         if let Err(error) = wake(client, sandbox_id).await {

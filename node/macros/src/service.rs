@@ -9,7 +9,7 @@ use quote::{format_ident, quote};
 use syn::{Error, FnArg, ImplItem, ImplItemFn, ItemImpl, ReturnType};
 
 pub(crate) fn expand(mut service: ItemImpl) -> syn::Result<Tokens> {
-    let Some((_, name, _)) = &service.trait_ else {
+    let Some((name, _)) = &service.trait_ else {
         return Err(Error::new_spanned(&service.self_ty, "expected `impl Service for Type`"));
     };
     let server = &service.self_ty;

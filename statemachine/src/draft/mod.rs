@@ -6,7 +6,6 @@ mod jobs;
 mod layers;
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::sync::Arc;
 
 use crate::access::Principal;
@@ -150,7 +149,7 @@ impl Draft {
 
     /// Runs `work` for its result, and always rolls the draft back.
     pub(crate) fn dry_run<T>(&mut self, work: impl FnOnce(&mut Self) -> T) -> T {
-        let Err(result) = self.attempt(|draft| Err::<Infallible, T>(work(draft)));
+        let Err(result) = self.attempt(|draft| Err::<!, T>(work(draft)));
         result
     }
 

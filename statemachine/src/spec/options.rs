@@ -332,7 +332,7 @@ impl SandboxOptions {
 
     /// Changes [`Self::egress_options`].
     pub fn edit_egress(&mut self, edit: impl FnOnce(&mut EgressOptions)) {
-        let mut egress = self.egress_options.take().map(|boxed| *boxed).unwrap_or_default();
+        let mut egress = self.egress_options.take().map_or_default(|boxed| *boxed);
         edit(&mut egress);
         self.egress_options = (egress != EgressOptions::NONE).then(|| Box::new(egress));
     }

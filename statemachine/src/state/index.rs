@@ -22,7 +22,7 @@ use super::{Agent, Held, Phase, Sandbox, State};
 #[derive(Default)]
 struct IndexEntries {
     marks: Marks,
-    held: SmallVec<[Held; 1]>,
+    held: SmallVec<Held, 1>,
     live_on: Option<AgentId>,
     terms: Terms,
     layer: LayerMarks,

@@ -1,7 +1,5 @@
 //! The request table: its capacity, its shares, and retries of finished requests.
 
-use std::convert::Infallible;
-
 use uuid::Uuid;
 
 use super::world::*;
@@ -57,8 +55,7 @@ fn finished_requests_survive_a_snapshot_until_their_retention_ends() {
         world.must(terminate(by_name(&name)));
         made.push((request, sandbox, revision));
     }
-    world.state =
-        State::from_snapshot_chunks(world.state.snapshot_chunks().map(Ok::<_, Infallible>)).unwrap();
+    world.state = State::from_snapshot_chunks(world.state.snapshot_chunks().map(Ok::<_, !>)).unwrap();
     world.now = world.now.plus(RETENTION - 1);
     world.run_housekeeping();
     for (request, sandbox, revision) in made {

@@ -20,8 +20,7 @@ pub(super) fn clear(folder: &Path) {
 
 /// Kills a process that a test has left. On cgroup v1, a suspended sandbox dies only when it is thawed.
 pub fn kill_and_thaw(pid: i32) {
-    let groups =
-        Process::new(pid).and_then(|process| process.cgroups()).map(|groups| groups.0).unwrap_or_default();
+    let groups = Process::new(pid).and_then(|process| process.cgroups()).map_or_default(|groups| groups.0);
     // It may have exited.
     let _ = kill(Pid::from_raw(pid), Signal::SIGKILL);
     for group in groups {

@@ -234,7 +234,7 @@ fn run(command: &mut Command) -> String {
     let output = command.output();
     let well = output.as_ref().is_ok_and(|output| output.status.success());
     assert!(well, "{command:?}: {output:?} (this needs root, loop devices, and the tool)");
-    output.map(|output| String::from_utf8_lossy(&output.stdout).into_owned()).unwrap_or_default()
+    output.map_or_default(|output| String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
 #[cfg(test)]

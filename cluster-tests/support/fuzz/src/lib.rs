@@ -69,7 +69,8 @@ pub fn edited(samples: &[String], (which, changes, _, choices): &Damage) -> Stri
 /// Recomputes the checksum of every block that looks like a tar header, so that a changed header is read.
 pub fn with_tar_checksums(stream: &[u8]) -> Vec<u8> {
     let mut stream = stream.to_vec();
-    for block in stream.chunks_exact_mut(512).filter(|block| block[257..].starts_with(b"ustar")) {
+    for block in stream.as_chunks_mut::<512>().0.iter_mut().filter(|block| block[257..].starts_with(b"ustar"))
+    {
         block[148..156].fill(b' ');
         let sum: u32 = block.iter().copied().map(u32::from).sum();
         block[148..156].copy_from_slice(format!("{sum:07o}\0").as_bytes());

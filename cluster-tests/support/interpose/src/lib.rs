@@ -62,9 +62,10 @@ fn unless_failed(call: Call, file: c_int, system_call: impl FnOnce() -> c_long) 
 }
 
 #[unsafe(no_mangle)]
-unsafe extern "C" fn write(file: c_int, data: *const u8, length: usize) -> c_long {
+unsafe extern "C" fn write(file: c_int, data: *const libc::c_void, length: usize) -> isize {
     // SAFETY: the system call has the contract of this function.
     unless_failed(Call::Write, file, || unsafe { libc::syscall(libc::SYS_write, file, data, length) })
+        as isize
 }
 
 #[unsafe(no_mangle)]

@@ -47,7 +47,7 @@ fn leave() -> nix::Result<()> {
 async fn turn_on_loopback() -> Result<(), rtnetlink::Error> {
     let (connection, handle, _) = rtnetlink::new_connection().expect("a netlink socket");
     let connection = tokio::spawn(connection);
-    let first = LinkUnspec::new_with_index(1).up().build();
+    let first = LinkUnspec::new_with_ifindex(1).up().build();
     let result = handle.link().change(first).execute().await;
     connection.abort();
     result

@@ -1,6 +1,5 @@
 //! The memory that a large transfer takes. `gateway/python/test_files.py` has the other tests of files.
 
-use std::convert::Infallible;
 use std::time::{Duration, Instant};
 
 use futures::{StreamExt as _, stream};
@@ -57,7 +56,7 @@ async fn measure_a_large_file_passes_the_gateway_in_bounded_memory() {
         let began = Instant::now();
         let content = (0..blocks).map(move |index| block(index, upload));
         let chunks = [Bytes::from(head)].into_iter().chain(content).chain([Bytes::from(tail)]);
-        let body = Body::wrap_stream(stream::iter(chunks).map(Ok::<_, Infallible>));
+        let body = Body::wrap_stream(stream::iter(chunks).map(Ok::<_, !>));
         Reply::to(request("POST").header("content-type", content_type).body(body)).await.json(200);
         report(&format!("upload ({content_type})"), began);
 

@@ -156,8 +156,7 @@ impl Proxy {
 
     /// The addresses that the sandbox at `address` was given for names, and when each expires.
     pub fn answers(&self, address: Ipv4Addr) -> Vec<(Ipv4Addr, Name, Instant)> {
-        let answers =
-            self.shared.sandbox(address.into()).map(|sandbox| sandbox.answers()).unwrap_or_default();
+        let answers = self.shared.sandbox(address.into()).map_or_default(|sandbox| sandbox.answers());
         answers.into_iter().map(|Answer { address, name, expiry }| (address, name, expiry)).collect()
     }
 

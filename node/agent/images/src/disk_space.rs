@@ -228,8 +228,7 @@ fn by_last_use(
     spared: &HashSet<String>,
     used: &HashMap<String, Timestamp>,
 ) -> Vec<String> {
-    let digest =
-        |record: &Record| record.target.as_ref().map(|target| target.digest.clone()).unwrap_or_default();
+    let digest = |record: &Record| record.target.as_ref().map_or_default(|target| target.digest.clone());
     // A sandbox may refer to the image by digest.
     let is_spared = |record: &Record| {
         let pinned = format!("@{}", digest(record));

@@ -43,7 +43,6 @@ mod store;
 mod tests;
 
 use std::collections::{HashMap, HashSet};
-use std::convert::Infallible;
 use std::path::Path;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -456,7 +455,7 @@ fn lease_time(deadline: Option<Duration>) -> SignedDuration {
 }
 
 /// Logs the progress until it is dropped.
-async fn report(name: &ImageName, progress: &Progress) -> Infallible {
+async fn report(name: &ImageName, progress: &Progress) -> ! {
     let stage = progress.subscribe();
     loop {
         tokio::time::sleep(REPORT_INTERVAL).await;

@@ -85,7 +85,7 @@ impl ImageName {
     }
 
     pub(super) fn scope(&self) -> Scope {
-        self.owner().map(Scope::for_namespace).unwrap_or_default()
+        self.owner().map_or_default(Scope::for_namespace)
     }
 
     /// The reference for registry requests.

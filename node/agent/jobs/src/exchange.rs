@@ -1,7 +1,5 @@
 //! Feeds a task of a sandbox's supervisor, and reads its output.
 
-use std::convert::Infallible;
-
 use bytes::Bytes;
 use futures::TryStreamExt as _;
 use futures::stream::BoxStream;
@@ -41,7 +39,7 @@ pub(super) async fn exchange(
         let _ = inputs.send(&message(Input::EndOfStdin(v1::EndOfInput {}))).await;
         kill.cancelled().await;
         let _ = inputs.send(&message(Input::Signal(Signal::SIGKILL as i32))).await;
-        std::future::pending::<std::io::Result<Infallible>>().await
+        std::future::pending::<std::io::Result<!>>().await
     };
     tokio::select! {
         exited = read => exited,

@@ -5,12 +5,12 @@ use std::collections::BTreeMap;
 use std::fs::File;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr};
-use std::num::NonZero;
 use std::os::fd::AsRawFd;
 
-use futures::TryStreamExt;
+use futures::{Stream, TryStreamExt};
 use ipnet::Ipv4Net;
 use rtnetlink::packet_core::ErrorMessage;
+use rtnetlink::packet_route::AddressFamily::Inet;
 use rtnetlink::packet_route::address::AddressAttribute;
 use rtnetlink::packet_route::link::{InfoData, InfoVeth, LinkAttribute};
 use rtnetlink::packet_route::route::{RouteAddress, RouteAttribute, RouteScope};
@@ -27,6 +27,8 @@ pub(super) const UPLINK: &str = "uplink";
 pub(super) const INSIDE: &str = "eth0";
 /// The first interface of every namespace.
 const LOOPBACK: &str = "lo";
+/// The most attempts to read one of the kernel's tables.
+const DUMP_ATTEMPTS: usize = 100;
 
 /// Creates the bridge and its address, unless they exist.
 pub(super) fn create_bridge(gateway: Ipv4Addr, prefix: u8) -> io::Result<()> {
@@ -36,8 +38,12 @@ pub(super) fn create_bridge(gateway: Ipv4Addr, prefix: u8) -> io::Result<()> {
         let bridge = index(BRIDGE)?;
         // By default it takes the lowest MAC address of its ports, which changes when that sandbox is removed.
         let hardware = plan::hardware_address(gateway).to_vec();
-        kernel.link().change(LinkUnspec::new_with_index(bridge).address(hardware).build()).execute().await?;
-        ignore_existing(kernel.address().add(bridge, gateway.into(), prefix).execute().await)
+        kernel
+            .link()
+            .change(LinkUnspec::new_with_ifindex(bridge).address(hardware).build())
+            .execute()
+            .await?;
+        ignore_existing(kernel.address().add_ip(bridge, gateway.into(), prefix).execute().await)
     })
 }
 
@@ -75,7 +81,7 @@ async fn configure(
     gateway: Ipv4Addr,
     routes: &[Ipv4Net],
 ) -> Result<(), Error> {
-    ignore_existing(kernel.address().add(inside, address.into(), 32).execute().await)?;
+    ignore_existing(kernel.address().add_ip(inside, address.into(), 32).execute().await)?;
     let to = RouteMessageBuilder::<Ipv4Addr>::new().output_interface(inside);
     let near = to.clone().destination_prefix(gateway, 32).scope(RouteScope::Link).build();
     ignore_existing(kernel.route().add(near).execute().await)?;
@@ -98,8 +104,8 @@ pub(super) fn create_uplink(network: &File, outside: &str, host_address: Ipv4Add
         };
         let to = RouteMessageBuilder::<Ipv4Addr>::new().output_interface(inside);
         let near = to.clone().destination_prefix(host_address, 32).scope(RouteScope::Link).build();
-        kernel.route().add(near).replace().execute().await?;
-        kernel.route().add(to.gateway(host_address).build()).replace().execute().await
+        kernel.route().replace(near).execute().await?;
+        kernel.route().replace(to.gateway(host_address).build()).execute().await
     })
 }
 
@@ -113,10 +119,10 @@ pub(super) fn route_back(
     with_netlink(async |kernel| {
         up(&kernel, uplink).await?;
         let link = index(uplink)?;
-        ignore_existing(kernel.address().add(link, host_address.into(), 32).execute().await)?;
+        ignore_existing(kernel.address().add_ip(link, host_address.into(), 32).execute().await)?;
         let to = RouteMessageBuilder::<Ipv4Addr>::new().output_interface(link);
         let back = to.destination_prefix(subnet.network(), subnet.prefix_len()).gateway(gateway).onlink();
-        kernel.route().add(back.build()).replace().execute().await
+        kernel.route().replace(back.build()).execute().await
     })
 }
 
@@ -130,8 +136,7 @@ pub(super) fn routes_except(is_excluded: impl Fn(&str) -> bool) -> io::Result<Ve
     with_netlink(async |kernel| {
         // A route has only the index of its interface.
         let mut names = BTreeMap::new();
-        let mut links = Box::pin(kernel.link().get().execute());
-        while let Some(link) = links.try_next().await? {
+        for link in whole_dump(|| kernel.link().dump().execute()).await? {
             let name = link.attributes.into_iter().find_map(|attribute| match attribute {
                 LinkAttribute::IfName(name) => Some(name),
                 _ => None,
@@ -139,9 +144,7 @@ pub(super) fn routes_except(is_excluded: impl Fn(&str) -> bool) -> io::Result<Ve
             names.insert(link.header.index, name.unwrap_or_default());
         }
         let mut found = Vec::new();
-        let all = RouteMessageBuilder::<Ipv4Addr>::new().build();
-        let mut routes = Box::pin(kernel.route().get(all).execute());
-        while let Some(route) = routes.try_next().await? {
+        for route in whole_dump(|| kernel.route().dump().match_family(Inet).execute()).await? {
             let mut destination = Ipv4Addr::UNSPECIFIED;
             let mut interface = "";
             for attribute in &route.attributes {
@@ -167,17 +170,17 @@ pub(super) fn plug_in(name: &str, alias: &str) -> io::Result<()> {
     with_netlink(async |kernel| {
         let bridge = index(BRIDGE)?;
         let port = index(name)?;
-        let plugged = LinkUnspec::new_with_index(port).alias(alias).controller(bridge).build();
+        let plugged = LinkUnspec::new_with_ifindex(port).alias(alias).controller(bridge).build();
         kernel.link().change(plugged).execute().await?;
         kernel.link().set_port(LinkBridgePort::new(port).isolated(true).build()).execute().await?;
-        kernel.link().change(LinkUnspec::new_with_index(port).up().build()).execute().await
+        kernel.link().change(LinkUnspec::new_with_ifindex(port).up().build()).execute().await
     })
 }
 
 /// Removes both ends of a link in this thread's network. Returns whether it existed.
 pub(super) fn remove(name: &str) -> io::Result<bool> {
     with_netlink(async |kernel| {
-        match kernel.link().del_with_message(LinkUnspec::new_with_name(name).build()).execute().await {
+        match kernel.link().del(LinkUnspec::new_with_name(name).build()).execute().await {
             Err(error) if has_errno(&error, nix::Error::ENODEV) => Ok(false),
             removed => removed.map(|()| true),
         }
@@ -191,7 +194,7 @@ pub(super) fn exists(name: &str) -> bool {
 
 /// The IPv4 addresses of this thread's network.
 pub(super) fn addresses() -> io::Result<Vec<Ipv4Addr>> {
-    let all: Vec<_> = with_netlink(async |kernel| kernel.address().get().execute().try_collect().await)?;
+    let all = with_netlink(async |kernel| whole_dump(|| kernel.address().dump().execute()).await)?;
     let local = |attribute| match attribute {
         AddressAttribute::Local(IpAddr::V4(address)) => Some(address),
         _ => None,
@@ -219,6 +222,20 @@ fn with_netlink<T>(work: impl AsyncFnOnce(Handle) -> Result<T, Error>) -> io::Re
     })
 }
 
+/// Reads a table of the kernel, and starts again if it changes meanwhile, as when Docker starts a container.
+async fn whole_dump<T, S>(dump: impl Fn() -> S) -> Result<Vec<T>, Error>
+where
+    S: Stream<Item = Result<T, Error>>,
+{
+    for _ in 1..DUMP_ATTEMPTS {
+        match dump().try_collect().await {
+            Err(Error::IncompleteDump) => {}
+            result => return result,
+        }
+    }
+    dump().try_collect().await
+}
+
 /// Creates a veth pair between this thread's network and another. Returns the index of the local end, which is up.
 /// Its MAC address is derived from `address`, or else random.
 async fn create_pair(
@@ -232,8 +249,10 @@ async fn create_pair(
     let queues = || [LinkAttribute::NumTxQueues(1), LinkAttribute::NumRxQueues(1)];
     let mut other_end = LinkUnspec::new_with_name(there).setns_by_fd(other.as_raw_fd()).build();
     other_end.attributes.extend(queues());
-    let mut link =
-        LinkVeth::new(here, there).set_info_data(InfoData::Veth(InfoVeth::Peer(other_end))).up().build();
+    let mut link = LinkVeth::new(here, there)
+        .set_info_data(InfoData::Veth(vec![InfoVeth::Peer(other_end)]))
+        .up()
+        .build();
     link.attributes.extend(queues());
     link.attributes
         .extend(address.map(|address| LinkAttribute::Address(plan::hardware_address(address).to_vec())));
@@ -242,7 +261,7 @@ async fn create_pair(
 }
 
 async fn up(kernel: &Handle, name: &str) -> Result<(), Error> {
-    kernel.link().change(LinkUnspec::new_with_index(index(name)?).up().build()).execute().await
+    kernel.link().change(LinkUnspec::new_with_ifindex(index(name)?).up().build()).execute().await
 }
 
 /// This uses an ioctl, because netlink responds with all of a link's attributes, which take long to parse.
@@ -250,7 +269,7 @@ fn index(name: &str) -> Result<u32, Error> {
     let socket = socket_with(AddressFamily::UNIX, SocketType::DGRAM, SocketFlags::CLOEXEC, None);
     socket.and_then(|socket| netdevice::name_to_index(socket, name)).map_err(|errno| {
         let mut message = ErrorMessage::default();
-        message.code = NonZero::new(-errno.raw_os_error());
+        message.code = -errno.raw_os_error();
         Error::NetlinkError(message)
     })
 }
@@ -263,5 +282,5 @@ fn ignore_existing(result: Result<(), Error>) -> Result<(), Error> {
 }
 
 fn has_errno(error: &Error, errno: nix::Error) -> bool {
-    matches!(error, Error::NetlinkError(message) if message.raw_code() == -(errno as i32))
+    matches!(error, Error::NetlinkError(message) if message.code == -(errno as i32))
 }

@@ -3,7 +3,6 @@
 //! One task samples all sandboxes. An idle one costs a read of one small file each minute.
 
 use std::collections::{HashMap, VecDeque};
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, Ordering};
 use std::time::{Duration, Instant};
@@ -73,7 +72,7 @@ impl Histories {
     }
 
     /// Samples the sandboxes that are due, round after round.
-    pub async fn record(&self, runtime: &dyn Measurement) -> Infallible {
+    pub async fn record(&self, runtime: &dyn Measurement) -> ! {
         loop {
             sleep(INTERVAL).await;
             let due: Vec<_> =

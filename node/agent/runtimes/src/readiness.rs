@@ -4,7 +4,6 @@
 //! once is therefore never stopped for failing a probe when its agent comes back.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::convert::Infallible;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use std::{fs, io};
@@ -141,7 +140,7 @@ async fn run_without_supervisor(
     let reading = async {
         // The output is discarded, so a read error does not matter.
         let _ = tokio::join!(copy(&mut stdout, &mut nowhere), copy(&mut stderr, &mut nowhere_else));
-        std::future::pending::<Infallible>().await
+        std::future::pending::<!>().await
     };
     let ended = tokio::select! {
         ended = end => ended,
@@ -243,7 +242,7 @@ mod tests {
                 assert_ne!(reader.read_line(&mut request).await.unwrap(), 0);
             }
             respond(&mut stream).await;
-            std::future::pending::<Infallible>().await
+            std::future::pending::<!>().await
         };
         let result = tokio::select! {
             result = wait_until_ready(&probe, None, || check(&runtime, &spec, &probe.check), drop) => {

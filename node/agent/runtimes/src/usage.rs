@@ -1,7 +1,6 @@
 //! Tracks who uses a sandbox. This detects idle sandboxes, and holds back tunnels to frozen ones.
 
 use std::collections::BTreeSet;
-use std::convert::Infallible;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
@@ -86,12 +85,7 @@ impl Usage {
 
     /// Counts the sandbox as in use until it has averaged less than `cpu_millis` between two samples. So slow samples never make
     /// a working sandbox idle.
-    pub async fn watch_cpu<T>(
-        &self,
-        idle_timeout: Duration,
-        cpu_millis: u32,
-        cpu_time: impl Fn() -> T,
-    ) -> Infallible
+    pub async fn watch_cpu<T>(&self, idle_timeout: Duration, cpu_millis: u32, cpu_time: impl Fn() -> T) -> !
     where
         T: Future<Output = Option<Duration>>,
     {
@@ -120,7 +114,7 @@ impl Usage {
         idle_timeout: Duration,
         connections: Option<impl Fn() -> C>,
         report: impl Fn(bool) -> R,
-    ) -> Infallible
+    ) -> !
     where
         C: Future<Output = io::Result<BTreeSet<Connection>>>,
         R: Future<Output = ()>,

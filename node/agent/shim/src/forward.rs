@@ -179,7 +179,7 @@ fn wait_until(fifo: &File) {
     }
 }
 
-fn serve(listeners: Vec<Listener>, address: Ipv4Addr) -> Result<std::convert::Infallible, StageError> {
+fn serve(listeners: Vec<Listener>, address: Ipv4Addr) -> Result<!, StageError> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
@@ -203,11 +203,7 @@ fn serve(listeners: Vec<Listener>, address: Ipv4Addr) -> Result<std::convert::In
     })
 }
 
-async fn accept(
-    listener: TcpListener,
-    sandbox: SocketAddrV4,
-    slots: Arc<Semaphore>,
-) -> std::convert::Infallible {
+async fn accept(listener: TcpListener, sandbox: SocketAddrV4, slots: Arc<Semaphore>) -> ! {
     loop {
         let slot = Arc::clone(&slots).acquire_owned().await.expect("the semaphore is never closed");
         match listener.accept().await {

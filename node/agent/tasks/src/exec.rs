@@ -1,7 +1,6 @@
 //! Relays a task between its caller and the sandbox's supervisor.
 
 use std::collections::VecDeque;
-use std::convert::Infallible;
 
 use futures::StreamExt;
 use sandkeeper_agent_activity::{self as activity, Recorder, Recording};
@@ -113,7 +112,7 @@ async fn forward_input(
     mut queued: mpsc::UnboundedReceiver<Queued>,
     mut inputs: Inputs,
     mut taken: watch::Receiver<u64>,
-) -> Infallible {
+) -> ! {
     let mut held = VecDeque::new();
     let mut sent = 0;
     loop {

@@ -23,8 +23,7 @@ pub(crate) struct Lineage {
 impl Lineage {
     /// The lineage of a copy that descends from the assignment's head.
     pub(crate) fn at(assignment: &VolumeAssignment) -> Self {
-        let (head, time) =
-            assignment.head.as_ref().map(|head| (head.digest.clone(), head.time)).unwrap_or_default();
+        let (head, time) = assignment.head.as_ref().map_or_default(|head| (head.digest.clone(), head.time));
         Self { head, time, next_sequence: assignment.next_sequence, uploads: Vec::new() }
     }
 

@@ -163,7 +163,7 @@ pub(crate) fn read(path: &Path) -> Result<Backup, BackupError> {
 
 pub(crate) fn info(file: &SnapshotFile, state: &State) -> BackupInfo {
     BackupInfo {
-        cluster_id: state.cluster().map(|cluster| cluster.id.to_string()).unwrap_or_default(),
+        cluster_id: state.cluster().map_or_default(|cluster| cluster.id.to_string()),
         digests: digests_of(state),
         last_event_nanos: state.timeline().real_time(state.last_time()).0,
         sandboxes: state.sandbox_count(),

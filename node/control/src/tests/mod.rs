@@ -33,7 +33,7 @@ fn by_name(name: &str) -> v1::SandboxRef {
 }
 
 fn reason(status: &Status) -> String {
-    status.get_error_details().error_info().map(|info| info.reason.clone()).unwrap_or_default()
+    status.get_error_details().error_info().map_or_default(|info| info.reason.clone())
 }
 
 fn refused<T: std::fmt::Debug>(response: Result<T, Status>, code: Code, why: &str) -> Status {

@@ -102,7 +102,7 @@ pub fn wire_options(options: &SandboxOptions) -> Option<Box<v1::SandboxOptions>>
         if policy.action == IdleAction::Stop { v1::ExpiryAction::Stop } else { v1::ExpiryAction::Suspend }
     };
     let wire = v1::SandboxOptions {
-        on_expiry: expiry.map(action).unwrap_or_default().into(),
+        on_expiry: expiry.map_or_default(action).into(),
         paused_retention: expiry.and_then(|policy| policy.paused_retention).map(duration),
         resume_ttl: expiry.map(|policy| duration(policy.resume_ttl)),
         auto_resume: expiry.is_some_and(|policy| policy.auto_resume),
@@ -172,7 +172,7 @@ pub fn cluster_image(image: &ClusterImage) -> v1::ClusterImage {
 
 /// Empty unless the spec has a cluster image.
 pub fn image_digest(spec: &SharedSpec) -> String {
-    spec.cluster_image.as_ref().map(|image| image.digest.to_string()).unwrap_or_default()
+    spec.cluster_image.as_ref().map_or_default(|image| image.digest.to_string())
 }
 
 /// A request about a catalog that needs no id.

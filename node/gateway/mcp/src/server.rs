@@ -1,6 +1,5 @@
 //! Serves the tools over standard input and output.
 
-use std::convert::Infallible;
 use std::future::pending;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -126,8 +125,8 @@ impl Server {
 }
 
 /// Reports the seconds that a call has taken, if the client has asked for progress.
-async fn report_progress(context: &RequestContext<RoleServer>) -> Infallible {
-    let Some(token) = context.meta.get_progress_token() else { return pending().await };
+async fn report_progress(context: &RequestContext<RoleServer>) -> ! {
+    let Some(token) = context.meta.get_progress_token() else { pending::<!>().await };
     let began = Instant::now();
     sleep(PROGRESS_AFTER).await;
     loop {

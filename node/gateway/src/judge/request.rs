@@ -180,7 +180,7 @@ impl JobRequest {
             compile: self.compile.map(|compile| compile.into_wire("compile")).transpose()?.map(Box::new),
             cases: cases.collect::<Result<_, _>>()?,
             stop_on_failure: self.stop_on_failure.unwrap_or_default(),
-            comparison: self.comparison.map(v1::Comparison::from).unwrap_or_default().into(),
+            comparison: self.comparison.map_or_default(v1::Comparison::from).into(),
             tolerance: self.tolerance,
             ignore_case: self.ignore_case.unwrap_or_default(),
             groups: self.groups.into_iter().flatten().map(Into::into).collect(),
@@ -202,7 +202,7 @@ impl JobRequest {
 
 /// Converts an error of the cluster, and names its fields as the caller wrote them.
 pub(super) fn with_own_field_names(error: ClientError) -> ApiError {
-    let violations = error.refusal().map(|refusal| refusal.violations.clone()).unwrap_or_default();
+    let violations = error.refusal().map_or_default(|refusal| refusal.violations.clone());
     let mut error = ApiError::from(error);
     for FieldViolation { field, .. } in &violations {
         error.message = error.message.replacen(&format!("{field}: "), &format!("{}: ", own_name(field)), 1);

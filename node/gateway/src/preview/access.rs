@@ -232,7 +232,7 @@ impl Gatekeeper {
     /// The origins that may embed and call a preview. Nothing is shared from the gateway's own origin.
     pub(super) async fn origins(&self, to: &Addressed) -> Result<Vec<Origin>, ApiError> {
         let exposure = if to.by_host { self.exposure(&to.sandbox_id).await? } else { None };
-        Ok(exposure.map(|exposure| exposure.origins.clone()).unwrap_or_default())
+        Ok(exposure.map_or_default(|exposure| exposure.origins.clone()))
     }
 
     /// Whether a sandbox of this age comes from an unconfirmed backup. Its ports may have been closed since.

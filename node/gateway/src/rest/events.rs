@@ -73,8 +73,8 @@ impl From<v1::Event> for Event {
             generation: wire.generation,
             exit_code: wire.exit_code,
             changed: wire.changed,
-            volume: wire.volume.map(|volume| volume.name).unwrap_or_default(),
-            snapshot: wire.volume_snapshot.map(|snapshot| snapshot.name).unwrap_or_default(),
+            volume: wire.volume.map_or_default(|volume| volume.name),
+            snapshot: wire.volume_snapshot.map_or_default(|snapshot| snapshot.name),
             reservation: wire.reservation.map(Into::into),
             assigned_devices: wire.assigned_devices,
         }

@@ -1,6 +1,5 @@
 //! Responses that are streams of server-sent events.
 
-use std::convert::Infallible;
 use std::pin::pin;
 
 use axum::response::sse::{Event, KeepAlive, Sse};
@@ -33,7 +32,7 @@ pub(super) fn respond(
         };
         yield named_event("error", &ErrorBody::from(error));
     };
-    let events = Sse::new(events.map(Ok::<_, Infallible>)).keep_alive(KeepAlive::new());
+    let events = Sse::new(events.map(Ok::<_, !>)).keep_alive(KeepAlive::new());
     ([UNBUFFERED], events).into_response()
 }
 

@@ -8,7 +8,6 @@ mod router;
 mod socket;
 mod unread_body;
 
-use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::pin::pin;
 use std::sync::Arc;
@@ -214,7 +213,7 @@ async fn respond(
     connection: Arc<Connection>,
     request: Request<Incoming>,
     refusal: Option<ApiError>,
-) -> Result<Response, Infallible> {
+) -> Result<Response, !> {
     let began = Instant::now();
     let busy = connection.begin_request();
     let remote = connection.remote;

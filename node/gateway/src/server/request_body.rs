@@ -48,7 +48,6 @@ impl http_body::Body for Http2Body {
 
 #[cfg(test)]
 mod tests {
-    use std::convert::Infallible;
     use std::future::pending;
 
     use axum::response::Response;
@@ -77,7 +76,7 @@ mod tests {
         let (sender, mut requests) = mpsc::channel(1);
         let service = service_fn(move |request| {
             sender.try_send(checked(request)).unwrap();
-            pending::<Result<Response, Infallible>>()
+            pending::<Result<Response, !>>()
         });
         tokio::spawn(
             async move { super::super::http(1).serve_connection(TokioIo::new(server), service).await },

@@ -4,7 +4,6 @@
 //! gateway therefore repeats a cheap call, which unlike a stream does not count against the namespace's open streams.
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::time::Duration;
 
 use futures::future::join_all;
@@ -58,7 +57,7 @@ impl Awake {
     }
 
     /// Run this for as long as the connection is open.
-    pub(super) async fn keep(&self, client: &Client) -> Infallible {
+    pub(super) async fn keep(&self, client: &Client) -> ! {
         loop {
             if timeout(self.interval(), self.used.notified()).await.is_ok() {
                 sleep(self.interval().min(LATE_CHECK)).await;

@@ -1,7 +1,6 @@
 //! One connection, from its handshake to its end.
 
 use std::borrow::Cow;
-use std::convert::Infallible;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
@@ -113,7 +112,7 @@ pub(super) async fn serve(
 }
 
 /// Repeats a global request that every client refuses, as a keepalive does. russh's keepalive cannot wait for the login.
-async fn keep_proxies_open(connection: &Handle) -> Infallible {
+async fn keep_proxies_open(connection: &Handle) -> ! {
     loop {
         sleep(PROXY_KEEPALIVE).await;
         let _ = connection.cancel_forward_tcpip("keepalive".to_owned(), 0).await;

@@ -3,7 +3,6 @@
 //! Each change names the revision that it was decided at. Logins at several gateways can therefore race with each other
 //! and with the idle timeout: one change succeeds, and the others reread the sandbox.
 
-use std::convert::Infallible;
 use std::time::Duration;
 
 use sandkeeper_client::lifetime::home_deletion_time;
@@ -269,8 +268,8 @@ impl Start<'_> {
         )
     }
 
-    async fn show_progress(&self) -> Infallible {
-        let Some(output) = self.output else { return std::future::pending().await };
+    async fn show_progress(&self) -> ! {
+        let Some(output) = self.output else { std::future::pending::<!>().await };
         let began = Instant::now();
         let mut shown = "";
         let mut shown_at = began;

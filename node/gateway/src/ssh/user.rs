@@ -1,6 +1,5 @@
 //! Serves the channels of a connection that has logged in.
 
-use std::convert::Infallible;
 use std::fmt::Write as _;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -63,7 +62,7 @@ impl User {
     }
 
     /// Run this for as long as the connection is open.
-    pub(super) async fn keep_boxes_awake(&self) -> Infallible {
+    pub(super) async fn keep_boxes_awake(&self) -> ! {
         let without_channel = async {
             sleep(FIRST_CHANNEL_WAIT).await;
             while !self.has_opened_channel.load(Ordering::Relaxed) {

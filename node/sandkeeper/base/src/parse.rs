@@ -250,7 +250,7 @@ impl<T: Clone + Send + Sync + 'static, E: fmt::Display + 'static> TypedValuePars
 
     fn parse_ref(&self, _: &Command, arg: Option<&Arg>, value: &OsStr) -> Result<T, clap::Error> {
         let invalid = |why: &dyn fmt::Display| {
-            let arg = arg.map(ToString::to_string).unwrap_or_default();
+            let arg = arg.map_or_default(ToString::to_string);
             clap::Error::raw(ErrorKind::ValueValidation, format!("invalid value for '{arg}': {why}"))
         };
         let text = value.to_str().ok_or_else(|| invalid(&"it is not valid UTF-8"))?;

@@ -149,7 +149,7 @@ fn pair(files: Vec<PathBuf>, needs_answers: bool) -> Result<Vec<Pair>> {
 }
 
 fn only(files: Option<&Vec<PathBuf>>) -> Result<Option<PathBuf>> {
-    match files.map(Vec::as_slice).unwrap_or_default() {
+    match files.map_or_default(Vec::as_slice) {
         [a, b, ..] => bail!("{} and {} belong to the same test; remove one", a.display(), b.display()),
         files => Ok(files.first().cloned()),
     }

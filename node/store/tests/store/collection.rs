@@ -1,6 +1,5 @@
 //! Garbage collection. A checkpoint in these tests writes one pack and its manifest.
 
-use std::convert::Infallible;
 use std::pin::pin;
 
 use sandkeeper_store::{Error, Roots};
@@ -84,7 +83,7 @@ pub async fn uploads_during_a_run_are_kept(mut f: Fixture) {
     let (store, cluster, f) = (f.store.clone(), f.target.cluster, &mut f);
     let stale_roots = move || async move {
         f.change(0..10, None).await;
-        Ok::<_, Infallible>(Roots::default())
+        Ok::<_, !>(Roots::default())
     };
     let run = store.collect(cluster, on_day(0), RETENTION, stale_roots).await.unwrap();
     assert_eq!((run.listed, run.marked), (0, 0));

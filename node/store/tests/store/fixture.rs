@@ -1,7 +1,6 @@
 //! A store, an image to edit, and direct access to the store's objects.
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::fs::{self, File};
 use std::ops::Range;
 use std::os::unix::fs::FileExt;
@@ -128,7 +127,7 @@ impl Fixture {
 
     /// Collects garbage on the given day.
     pub async fn collect(&self, day: u64, roots: Roots) -> Result<Collection, Error> {
-        let roots = || async { Ok::<_, Infallible>(roots) };
+        let roots = || async { Ok::<_, !>(roots) };
         self.store.collect(self.target.cluster, on_day(day), RETENTION, roots).await
     }
 

@@ -1,6 +1,5 @@
 //! Responses to a client that uses the wrong protocol, so that it can report the cause.
 
-use std::convert::Infallible;
 use std::future::ready;
 
 use hyper::server::conn::http2;
@@ -24,7 +23,7 @@ pub(super) async fn require_tls(stream: TcpStream) {
         let message = "the server requires TLS; connect with the cluster's CA certificate";
         let mut status = crate::status::with_reason(sandkeeper_reasons::Reason::Unauthenticated, message);
         status.metadata_mut().insert(TLS_REQUIRED_KEY, MetadataValue::from_static("true"));
-        ready(Ok::<_, Infallible>(status.into_http::<tonic::body::Body>()))
+        ready(Ok::<_, !>(status.into_http::<tonic::body::Body>()))
     });
     let mut server = http2::Builder::new(TokioExecutor::new());
     server.max_concurrent_streams(MAX_STREAMS).initial_connection_window_size(MAX_UNREAD_BYTES);

@@ -227,7 +227,7 @@ impl Draft {
         let state = self.state();
         let mut renewed = Reservations::default();
         let mut known = BTreeMap::new();
-        renewed.holds = context.reservations().map(|old| old.holds.clone()).unwrap_or_default();
+        renewed.holds = context.reservations().map_or_default(|old| old.holds.clone());
         for (agent, id) in context.reservations().into_iter().flat_map(Reservations::iter) {
             if state.sandbox(id).is_some_and(|sandbox| state.is_moving(sandbox)) {
                 renewed.add(agent.clone(), id.clone());

@@ -208,10 +208,7 @@ impl State {
         let table = &self.access;
         let limits =
             namespace.map_or(table.default_quota, |namespace| table.quotas.get(namespace).copied())?;
-        Some((
-            limits,
-            table.rules.get(&namespace.cloned()).map(|rules| (**rules).clone()).unwrap_or_default(),
-        ))
+        Some((limits, table.rules.get(&namespace.cloned()).map_or_default(|rules| (**rules).clone())))
     }
 
     /// All quotas, by namespace.

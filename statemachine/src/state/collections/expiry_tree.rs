@@ -20,7 +20,7 @@ const HEADER_BYTES: usize = 12;
 const NEVER: Timestamp = Timestamp(i64::MAX);
 
 /// An owned key.
-pub(in crate::state) type Key = SmallVec<[u8; 24]>;
+pub(in crate::state) type Key = SmallVec<u8, 24>;
 
 /// A key of less than 256 bytes, with a value of less than 16 MiB.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -252,7 +252,7 @@ impl<T: Clone> ExpiryTree<T> {
                 let cuts = ends.zip(leaf.items().skip(1));
                 let (cut, first) = cuts.min_by_key(|(cut, _)| cut.abs_diff(leaf.encoded.len() / 2))?;
                 let (left, right) = leaf.encoded.split_at(cut);
-                Some((Self::leaf(&[left]), Key::from_slice(first.key), Self::leaf(&[right])))
+                Some((Self::leaf(&[left]), Key::from(first.key), Self::leaf(&[right])))
             }
             Node::Branch(branch) if branch.children.len() > BRANCH_CHILDREN => {
                 let cut = branch.children.len() / 2;

@@ -46,17 +46,15 @@ impl RecordSum {
     }
 
     fn each_lane(&mut self, digest: Digest, op: impl Fn(u64, u64) -> u64) {
-        for (lane, bytes) in self.0.iter_mut().zip(digest.0.chunks_exact(8)) {
-            let mut value = [0; 8];
-            value.copy_from_slice(bytes);
-            *lane = op(*lane, u64::from_le_bytes(value));
+        for (lane, bytes) in self.0.iter_mut().zip(digest.0.as_chunks::<8>().0) {
+            *lane = op(*lane, u64::from_le_bytes(*bytes));
         }
     }
 
     pub(crate) fn digest(self) -> Digest {
         let mut bytes = [0; 32];
-        for (chunk, lane) in bytes.chunks_exact_mut(8).zip(self.0) {
-            chunk.copy_from_slice(&lane.to_le_bytes());
+        for (chunk, lane) in bytes.as_chunks_mut::<8>().0.iter_mut().zip(self.0) {
+            *chunk = lane.to_le_bytes();
         }
         Digest(bytes)
     }

@@ -103,7 +103,7 @@ impl IdKind {
 #[derive(Default)]
 pub(in crate::state) struct Terms {
     pub(super) start_micros: i64,
-    pub(super) terms: SmallVec<[u64; 8]>,
+    pub(super) terms: SmallVec<u64, 8>,
 }
 
 impl Terms {

@@ -35,10 +35,10 @@ pub(in crate::state) fn pack_id(id: &RequestId) -> Key {
         RequestId::Text(text) => (1, text.as_bytes(), None),
         RequestId::Stream { client, sequence } => (2, client.as_bytes().as_slice(), Some(sequence)),
     };
-    let mut key = Key::from_slice(&[kind]);
-    key.extend_from_slice(bytes);
+    let mut key = Key::from([kind]);
+    key.extend(bytes);
     if let Some(sequence) = sequence {
-        key.extend_from_slice(&sequence.to_be_bytes());
+        key.extend(sequence.to_be_bytes());
     }
     key
 }

@@ -106,7 +106,7 @@ impl RequestTable {
     }
 
     fn size_in(&self, namespace: &Label) -> Size {
-        self.scopes.get(&Some(namespace.clone())).map(|scope| scope.size).unwrap_or_default()
+        self.scopes.get(&Some(namespace.clone())).map_or_default(|scope| scope.size)
     }
 
     pub(crate) fn get_open(&self, key: &RequestKey) -> Option<&RequestRecord> {

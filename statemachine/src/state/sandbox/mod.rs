@@ -154,7 +154,7 @@ pub struct Status {
     pub agent: Option<AgentId>,
     /// Unreleased allocations: of the current generation, and of older ones that are not known to be gone.
     #[serde(deserialize_with = "read_held")]
-    pub held: SmallVec<[Held; 1]>,
+    pub held: SmallVec<Held, 1>,
     /// The `host:port` addresses of its exposed ports.
     pub endpoints: Box<[String]>,
     /// Labels.
@@ -206,7 +206,7 @@ pub struct Status {
 }
 
 /// Decodes through a `Vec`, because a `SmallVec` would allocate whatever length corrupt input declares.
-fn read_held<'de, D: Deserializer<'de>>(from: D) -> Result<SmallVec<[Held; 1]>, D::Error> {
+fn read_held<'de, D: Deserializer<'de>>(from: D) -> Result<SmallVec<Held, 1>, D::Error> {
     Vec::deserialize(from).map(SmallVec::from_vec)
 }
 

@@ -1,7 +1,5 @@
 //! SSH keys, signups and the host key.
 
-use std::convert::Infallible;
-
 use uuid::Uuid;
 
 use super::*;
@@ -78,7 +76,7 @@ fn records_survive_a_snapshot_and_need_version_10() {
         assert_eq!(entry.events.last().unwrap().min_cluster_version(), BOXES_SINCE);
     }
     for _ in 0..2 {
-        let loaded = State::from_snapshot_chunks(world.state.snapshot_chunks().map(Ok::<_, Infallible>));
+        let loaded = State::from_snapshot_chunks(world.state.snapshot_chunks().map(Ok::<_, !>));
         assert!(loaded.unwrap() == world.state);
         world.must(access(AccessCommand::Secure { keep: Vec::new() }));
     }
@@ -134,7 +132,7 @@ fn an_unverified_key_yields_to_its_owner() {
         assert_eq!(world.events_of(&owner, command), events);
     }
     assert!(!world.resolve(&key(3)).unwrap().is_unverified());
-    let loaded = State::from_snapshot_chunks(world.state.snapshot_chunks().map(Ok::<_, Infallible>));
+    let loaded = State::from_snapshot_chunks(world.state.snapshot_chunks().map(Ok::<_, !>));
     assert!(loaded.unwrap() == world.state);
 }
 
@@ -300,7 +298,7 @@ fn further_keys_get_the_boxes_of_the_first_also_after_its_removal() {
         world.must(add("default", key(number)));
         assert_eq!(world.resolve(&key(number)).unwrap().boxes_of, Some(key(1).id()));
     }
-    let loaded = State::from_snapshot_chunks(world.state.snapshot_chunks().map(Ok::<_, Infallible>));
+    let loaded = State::from_snapshot_chunks(world.state.snapshot_chunks().map(Ok::<_, !>));
     assert!(loaded.unwrap() == world.state);
 
     assert_eq!(world.give(add_for(6, 9)).unwrap_err().code(), "SSH_KEY_NOT_FOUND");

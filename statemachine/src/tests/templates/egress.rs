@@ -1,7 +1,5 @@
 //! Egress rules by name, their changes, named secrets and the policies of namespaces.
 
-use std::convert::Infallible;
-
 use smol_str::SmolStr;
 
 use super::*;
@@ -99,7 +97,7 @@ fn authority(certificate: &str, key: &str) -> Command {
 
 impl World {
     fn digest_of(&self, text: &str) -> u64 {
-        let chunks = self.state.snapshot_chunks().map(Ok::<_, Infallible>);
+        let chunks = self.state.snapshot_chunks().map(Ok::<_, !>);
         assert!(State::from_snapshot_chunks(chunks).unwrap() == self.state);
         let spec = &self.named(text).spec;
         self.state.egress_digest(&spec.name.namespace, &spec.template)

@@ -1,7 +1,5 @@
 //! Sandboxes that are paused when they expire.
 
-use std::convert::Infallible;
-
 use bytes::Bytes;
 
 use super::*;
@@ -42,7 +40,7 @@ impl World {
     fn web_after(&mut self, seconds: i64) -> (&'static str, Option<i64>) {
         self.wait(seconds);
         self.run_housekeeping();
-        let chunks = self.state.snapshot_chunks().map(Ok::<_, Infallible>);
+        let chunks = self.state.snapshot_chunks().map(Ok::<_, !>);
         assert!(State::from_snapshot_chunks(chunks).unwrap() == self.state);
         let Some(web) = self.state.sandbox_named(&name("web")) else { return ("gone", None) };
         let left = web.status.expire_time.map(|time| (time.0 - self.now.0 + SECOND / 2).div_euclid(SECOND));

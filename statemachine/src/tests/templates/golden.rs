@@ -1,7 +1,5 @@
 //! The stored form of everything that came with cluster version 8. Never regenerate it.
 
-use std::convert::Infallible;
-
 use bytes::Bytes;
 
 use super::*;
@@ -16,7 +14,7 @@ fn version_8_matches_its_golden_file() {
     let mut state = State::new();
     state.apply(&Entry::decode(&Bytes::from(unhex(lines[0]))).unwrap(), TERM);
     assert_eq!(state.snapshot_chunks().map(|chunk| hex(&chunk)).collect::<Vec<_>>(), lines[1..]);
-    let loaded = State::from_snapshot_chunks(lines[1..].iter().map(|line| Ok::<_, Infallible>(unhex(line))));
+    let loaded = State::from_snapshot_chunks(lines[1..].iter().map(|line| Ok::<_, !>(unhex(line))));
     assert!(loaded.unwrap() == state);
 
     let template = state.template(&name("py")).unwrap();

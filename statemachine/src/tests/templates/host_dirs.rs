@@ -74,7 +74,7 @@ fn conflicts_and_limits_are_rejected() {
     let violation = |mounts: &[&str], change: fn(&mut SharedSpec)| {
         let mut create = mounting("default", "box", mounts);
         change(create.spec.template_mut());
-        check_create(&create).err().map(|all| Rejection::Invalid(all).to_string()).unwrap_or_default()
+        check_create(&create).err().map_or_default(|all| Rejection::Invalid(all).to_string())
     };
     let one = ["data:/d"];
     assert!(violation(&one, |spec| spec.image.clear()).contains("needs an image"));

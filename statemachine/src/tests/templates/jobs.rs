@@ -1,7 +1,5 @@
 //! Jobs.
 
-use std::convert::Infallible;
-
 use bytes::Bytes;
 use proptest::prelude::*;
 
@@ -332,7 +330,7 @@ fn a_callback_has_one_holder_at_a_time_until_it_is_finished_or_its_token_ends() 
             world.wait(seconds);
             assert_eq!(claim(&mut world, claimant), Some(holder));
         }
-        let chunks = world.state.snapshot_chunks().map(Ok::<_, Infallible>);
+        let chunks = world.state.snapshot_chunks().map(Ok::<_, !>);
         assert_eq!(State::from_snapshot_chunks(chunks).unwrap().due_callbacks(None).count(), 1);
 
         world.must(if is_revoked {
@@ -374,7 +372,7 @@ fn version_9_matches_its_golden_file() {
     let mut state = State::new();
     state.apply(&Entry::decode(&Bytes::from(unhex(lines[0]))).unwrap(), TERM);
     assert_eq!(state.snapshot_chunks().map(|chunk| hex(&chunk)).collect::<Vec<_>>(), lines[1..]);
-    let loaded = State::from_snapshot_chunks(lines[1..].iter().map(|line| Ok::<_, Infallible>(unhex(line))));
+    let loaded = State::from_snapshot_chunks(lines[1..].iter().map(|line| Ok::<_, !>(unhex(line))));
     assert!(loaded.unwrap() == state);
     let inputs: Vec<_> = state.jobs().map(|job| job.input().map(|input| (**input).clone())).collect();
     assert_eq!(inputs, [None, Some(input(3))]);
@@ -413,7 +411,7 @@ proptest! {
                 }
             }
         }
-        let loaded = State::from_snapshot_chunks(world.state.snapshot_chunks().map(Ok::<_, Infallible>)).unwrap();
+        let loaded = State::from_snapshot_chunks(world.state.snapshot_chunks().map(Ok::<_, !>)).unwrap();
         prop_assert!(loaded == world.state, "the indexes differ from those of a snapshot");
 
         world.must(job_agent("a1", 3));

@@ -1,7 +1,6 @@
 //! Random histories of templates, claims and faults.
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 
 use proptest::prelude::*;
 
@@ -56,7 +55,7 @@ proptest! {
                 prop_assert!(before.is_none() || before == owner);
             }
         }
-        let loaded = State::from_snapshot_chunks(world.state.snapshot_chunks().map(Ok::<_, Infallible>)).unwrap();
+        let loaded = State::from_snapshot_chunks(world.state.snapshot_chunks().map(Ok::<_, !>)).unwrap();
         prop_assert!(loaded == world.state, "the indexes differ from those of a snapshot");
 
         for agent in ["a1", "a2"] {

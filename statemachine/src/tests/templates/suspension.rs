@@ -103,7 +103,7 @@ fn a_resumed_sandbox_is_not_idle_before_its_timeout_has_passed_again() {
     };
     assert_eq!(phase_after_report(&mut world), "SUSPENDED");
     world.must(Command::ResumeSandbox(by_name("web")));
-    let chunks = world.state.snapshot_chunks().map(Ok::<_, std::convert::Infallible>);
+    let chunks = world.state.snapshot_chunks().map(Ok::<_, !>);
     assert!(State::from_snapshot_chunks(chunks).unwrap() == world.state);
     assert_eq!(phase_after_report(&mut world), "RUNNING");
     world.wait(89);

@@ -1,6 +1,5 @@
 //! The rotation of the interception authority and of the secrets key, with virtual machines that outlast both.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 
 use super::memory_snapshots::{define, from_template, template_spec};
@@ -73,7 +72,7 @@ fn with_all_values() -> World {
 
 impl World {
     fn trusted_by(&self, text: &str) -> String {
-        let chunks = self.state.snapshot_chunks().map(Ok::<_, Infallible>);
+        let chunks = self.state.snapshot_chunks().map(Ok::<_, !>);
         assert!(State::from_snapshot_chunks(chunks).unwrap() == self.state);
         self.state.authority_of(&self.sandbox(text).id).unwrap().certificate.clone()
     }

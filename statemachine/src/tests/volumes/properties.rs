@@ -136,7 +136,7 @@ impl Model {
     /// The agent of a sandbox's oldest generation does what the state asks, or fails to.
     fn agent_acts(&mut self, state: &State, sandbox: &Sandbox, dice: usize) -> Option<Command> {
         let held = sandbox.status.held.first().filter(|held| !state.is_lost(&held.agent))?;
-        let phase = Some(sandbox.status.phase).filter(|_| held.generation == sandbox.status.generation);
+        let phase = (held.generation == sandbox.status.generation).then_some(sandbox.status.phase);
         let reported = match (phase, dice % 8) {
             (Some(Phase::Allocated), 1) if self.has_vms => {
                 ReportedState::StartFailed { reason: "no store".into() }

@@ -31,7 +31,7 @@ impl SandboxSpec {
     /// The variables that lead programs to the bundle at `bundle`. They replace the image's, but not the caller's.
     /// Java's options are extended instead.
     pub fn trust_environment(&self, bundle: &str, of_image: &[String]) -> Vec<(String, String)> {
-        self.trust_without_host(of_image).map(|trust| trust.environment(bundle)).unwrap_or_default()
+        self.trust_without_host(of_image).map_or_default(|trust| trust.environment(bundle))
     }
 
     /// Writes the bundle and its companions into `dir`, if the sandbox has an authority. See [`Trust::contents`]. Blocks.

@@ -16,11 +16,7 @@ use crate::plan::Input;
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Reports changes in what a sandbox's start is waiting for.
-async fn report_progress(
-    runtime: &dyn Runtime,
-    order: &Order,
-    mailbox: &mpsc::Sender<Message>,
-) -> std::convert::Infallible {
+async fn report_progress(runtime: &dyn Runtime, order: &Order, mailbox: &mpsc::Sender<Message>) -> ! {
     let sandbox_id = &order.spec.sandbox_id;
     let generation = order.spec.generation;
     let mut reported = None;

@@ -63,7 +63,7 @@ impl Session {
         credentials: Option<PathBuf>,
     ) -> Self {
         let is_loopback = format!("http://{api_host}").parse().is_ok_and(|url| http::is_loopback(&url));
-        let scheme = scheme.or((!is_loopback).then_some("https")).map(OnceLock::from).unwrap_or_default();
+        let scheme = scheme.or((!is_loopback).then_some("https")).map_or_default(OnceLock::from);
         let host = host.to_owned();
         let api_host = api_host.to_owned();
         Self {

@@ -13,7 +13,7 @@ const SUBGROUP: &str = "agent";
 
 /// The group below which the agent creates its own, relative to the root of each hierarchy. Empty: the root. Blocks.
 pub(crate) fn parent_group() -> PathBuf {
-    let own = Process::myself().and_then(|process| process.cgroups()).map(|own| own.0).unwrap_or_default();
+    let own = Process::myself().and_then(|process| process.cgroups()).map_or_default(|own| own.0);
     delegated(&own).unwrap_or_default()
 }
 

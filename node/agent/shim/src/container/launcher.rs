@@ -3,7 +3,6 @@
 //! The mounts are made in a namespace that ends with the OCI runtime. The host's mount table never has them, so no
 //! crash can leave one behind.
 
-use std::convert::Infallible;
 use std::fs::{self, File};
 use std::io::{self, PipeWriter, Read as _, Write as _};
 use std::os::fd::AsFd;
@@ -84,7 +83,7 @@ fn run(
     container: &ContainerSpec,
     stdout: &PipeWriter,
     stderr: Option<&File>,
-) -> Result<Infallible, StageError> {
+) -> Result<!, StageError> {
     dup2_stdout(stdout)
         .and_then(|()| dup2_stderr(stderr.map_or(stdout.as_fd(), AsFd::as_fd)))
         .map_err(StageError::context("cannot redirect the output"))?;
@@ -173,7 +172,7 @@ fn run(
 }
 
 /// Starts the relay that `process` describes, a file in a sandbox's directory, on this process's standard streams.
-pub(crate) fn relay(process: &Path) -> Result<Infallible, StageError> {
+pub(crate) fn relay(process: &Path) -> Result<!, StageError> {
     let dir = SandboxDir::containing(process);
     let spec = required(dir.read_spec(), "spec.json")?;
     let container = required(Ok(spec.container.as_ref()), "the container in spec.json")?;
@@ -305,6 +304,6 @@ fn command(dir: &SandboxDir, spec: &ShimSpec, container: &ContainerSpec) -> Comm
     command
 }
 
-fn exec(command: &mut Command) -> Result<Infallible, StageError> {
+fn exec(command: &mut Command) -> Result<!, StageError> {
     Err(StageError { cause: command.exec(), what: format!("cannot run {}", command.get_program().display()) })
 }

@@ -154,7 +154,7 @@ fn cover(dir: &Path, size: Option<Tmpfs>) -> io::Result<u64> {
     let original = fs::metadata(dir)?;
     let cover = Path::new(COVER);
     // Inodes are not limited, because each entry needs one.
-    let size = size.map(|size| format!(",size={}", size.bytes())).unwrap_or_default();
+    let size = size.map_or_default(|size| format!(",size={}", size.bytes()));
     let options =
         format!("mode={:o},uid={},gid={}{size}", original.mode() & 0o7777, original.uid(), original.gid());
     mount_tmpfs(cover, MsFlags::empty(), &options)?;

@@ -44,7 +44,7 @@ pub(super) fn write(
 
 fn exit_code(connection: &mut Connection, result: Result<(), ArchiveError>) -> io::Result<i32> {
     let Err(error) = result else { return Ok(0) };
-    let cause = error.source().map(ToString::to_string).unwrap_or_default();
+    let cause = error.source().map_or_default(ToString::to_string);
     let mut message = format!("{error}: {cause}\n");
     message.truncate(message.floor_char_boundary(CHUNK_BYTES));
     connection.send(Output::Stderr(message.into()))?;

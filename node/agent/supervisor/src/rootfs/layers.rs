@@ -33,7 +33,7 @@ pub fn read_bytes(layers: &[PathBuf], path: &str) -> Vec<u8> {
     let file = found.first().filter(|file| file.metadata().is_ok_and(|found| found.is_file()));
     let opened = file.and_then(|file| File::open(path_of(file)).ok());
     let read = opened.and_then(|file| file.take(MAX_FILE_BYTES).read_to_end(&mut bytes).ok());
-    read.map(|_| bytes).unwrap_or_default()
+    read.map_or_default(|_| bytes)
 }
 
 /// Finds `path`, and follows links. Returns a file, or the directories that are merged there, or nothing. Blocks.

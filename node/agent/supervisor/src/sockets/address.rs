@@ -145,7 +145,7 @@ impl Bound {
 
     /// The path of a Unix socket, or nothing.
     pub(super) fn shown_path(&self) -> String {
-        self.file.as_ref().map(|file| file.path.to_string_lossy().into_owned()).unwrap_or_default()
+        self.file.as_ref().map_or_default(|file| file.path.to_string_lossy().into_owned())
     }
 }
 

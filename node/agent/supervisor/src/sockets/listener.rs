@@ -138,7 +138,7 @@ impl Listener {
         self.announced.push_back(Announced { id: self.last_id, socket, deadline });
         self.caller.send(event(v1::ListenerEvent {
             connection_id: self.last_id,
-            origin: origin.map(|origin| origin.to_string()).unwrap_or_default(),
+            origin: origin.map_or_default(|origin| origin.to_string()),
             ..Default::default()
         }));
     }

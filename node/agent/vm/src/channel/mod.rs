@@ -222,7 +222,7 @@ pub(crate) async fn serve<F: Future<Output = ()> + Send + 'static>(
     port: OwnedFd,
     reseed: impl Fn(&Seed) -> io::Result<()>,
     handle: impl Fn(io::Result<Open>, Stream) -> F + Clone + Send + 'static,
-) -> io::Result<std::convert::Infallible> {
+) -> io::Result<!> {
     let writer = Port::new(port.try_clone()?);
     let mut packets = link::Receiver::new(Port::new(port));
     let mut seed = receive(&mut packets, tokio::io::sink()).await?;

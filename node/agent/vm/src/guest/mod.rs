@@ -23,7 +23,6 @@ mod sandbox;
 #[cfg(test)]
 pub(crate) mod tests;
 
-use std::convert::Infallible;
 use std::ffi::OsString;
 use std::fs;
 use std::io::{self, Write};
@@ -62,7 +61,7 @@ pub fn run(args: impl IntoIterator<Item = OsString>) -> Option<ExitCode> {
     Some(ExitCode::FAILURE)
 }
 
-fn serve() -> io::Result<Infallible> {
+fn serve() -> io::Result<!> {
     fs::remove_dir_all(INITRAMFS_FILES).cannot("free the initramfs")?;
     root::mount("proc", "proc", "/proc", MsFlags::empty(), "")?;
     root::mount("tmpfs", "run", "/run", MsFlags::empty(), "mode=755")?;

@@ -28,7 +28,7 @@ pub(super) fn prepare() -> io::Result<()> {
 pub(super) async fn configure(network: Option<&Network>) -> io::Result<()> {
     let (connection, kernel, _) = rtnetlink::new_connection()?;
     let work = async {
-        let up = kernel.link().set(LinkUnspec::new_with_index(LOOPBACK).up().build()).execute().await;
+        let up = kernel.link().set(LinkUnspec::new_with_ifindex(LOOPBACK).up().build()).execute().await;
         up.map_err(io::Error::other)?;
         let Some(network) = network else { return Ok(()) };
         let index = fs::read_to_string("/sys/class/net/eth0/ifindex").cannot("find eth0")?;
@@ -36,28 +36,31 @@ pub(super) async fn configure(network: Option<&Network>) -> io::Result<()> {
         replace(&kernel, index, network).await.map_err(io::Error::other)
     };
     tokio::select! {
-        () = connection => Err(io::ErrorKind::ConnectionAborted.into()),
+        ended = connection => {
+            ended.map_err(io::Error::other)?;
+            Err(io::ErrorKind::ConnectionAborted.into())
+        }
         result = work => result,
     }
 }
 
 async fn replace(kernel: &Handle, index: u32, network: &Network) -> Result<(), Error> {
-    let link = || LinkUnspec::new_with_index(index);
+    let link = || LinkUnspec::new_with_ifindex(index);
     // This drops the routes, and what the kernel knows of the old gateway.
     kernel.link().set(link().down().build()).execute().await?;
-    let old: Vec<_> = kernel.address().get().set_link_index_filter(index).execute().try_collect().await?;
+    let old: Vec<_> = kernel.address().dump().match_ifindex(index).execute().try_collect().await?;
     for address in old.into_iter().filter(|address| address.header.family == AddressFamily::Inet) {
         // Deleting a primary address also deletes its secondary ones.
         let _ = kernel.address().del(address).execute().await;
     }
     kernel.link().set(link().address(network.mac.to_vec()).up().build()).execute().await?;
-    kernel.address().add(index, network.address.into(), 32).execute().await?;
+    kernel.address().add_ip(index, network.address.into(), 32).execute().await?;
     let route = RouteMessageBuilder::<Ipv4Addr>::new().output_interface(index);
     let gateway = route.clone().destination_prefix(network.gateway, 32).scope(RouteScope::Link);
     kernel.route().add(gateway.build()).execute().await?;
     for to in network.routes.iter().filter(|to| **to != network.gateway.into()) {
         let route = route.clone().destination_prefix(to.network(), to.prefix_len()).gateway(network.gateway);
-        kernel.route().add(route.build()).replace().execute().await?;
+        kernel.route().replace(route.build()).execute().await?;
     }
     Ok(())
 }

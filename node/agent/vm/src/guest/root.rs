@@ -70,7 +70,7 @@ pub(super) fn enter(spec: &Spec, memory_bytes: u64) -> Result<DiskReserve, Failu
         let reason = format!("the disk needs image {image}, on which it was first started");
         return Err(Failure { reason, needed_image: Some(image), ..Failure::default() });
     }
-    let modules = modules::layer().map(|layer| format!(":{}", layer.display())).unwrap_or_default();
+    let modules = modules::layer().map_or_default(|layer| format!(":{}", layer.display()));
     mount("overlay", "overlay", "root", NO_FLAGS, &format!("lowerdir=image{modules},{OVERLAY_OPTIONS}"))?;
 
     // The initramfs cannot be pivoted. After a mere chroot, the kernel would refuse to create user namespaces.

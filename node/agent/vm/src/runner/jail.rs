@@ -4,7 +4,6 @@
 //! and its network namespace is empty. It shares a user id with its runner, but is alone in its PID namespace, so it can
 //! neither signal nor trace the runner.
 
-use std::convert::Infallible;
 use std::fs::{self, File};
 use std::io;
 use std::os::fd::AsFd;
@@ -49,7 +48,7 @@ pub(super) fn fork_isolated() -> io::Result<Fork> {
 }
 
 /// Turns a child of [`fork_isolated`] into QEMU.
-pub(super) fn exec_qemu(spec: &Spec, directory: &Path, arguments: &Arguments) -> io::Result<Infallible> {
+pub(super) fn exec_qemu(spec: &Spec, directory: &Path, arguments: &Arguments) -> io::Result<!> {
     let mut largest_disk = 0;
     for disk in spec.disks.iter().filter(|disk| !disk.read_only) {
         largest_disk = disk.path.metadata()?.len().next_multiple_of(4096).max(largest_disk);

@@ -276,8 +276,7 @@ impl State {
             self.running.get(lane).map(|running| (running.progress.done(), running.progress.total()));
         let (done_bytes, total_bytes) =
             running.or(failure.map(|failure| (failure.done_bytes, failure.total_bytes)))?;
-        let error =
-            failure.map(|failure| failure.error.chars().take(MAX_ERROR_CHARS).collect()).unwrap_or_default();
+        let error = failure.map_or_default(|failure| failure.error.chars().take(MAX_ERROR_CHARS).collect());
         let store_unavailable = failure.map(|failure| failure.is_outage);
         Some(Transfer { done_bytes, total_bytes, error, store_unavailable, ..idle(direction) })
     }
@@ -366,7 +365,7 @@ fn describe(copy: &LocalCopy) -> VolumeCopy {
         cluster_id: record.cluster_id,
         pin: record.pin,
         size_bytes: record.size_bytes,
-        matches: record.matches.map(|checkpoint| checkpoint.name).unwrap_or_default(),
+        matches: record.matches.map_or_default(|checkpoint| checkpoint.name),
         mounted: copy.mounted,
         salvaged: salvage.and_then(|finished| finished.checkpoint.clone()),
         vm_written: record.vm_written,

@@ -125,7 +125,7 @@ pub(super) fn unchanged_offer(assignment: &VolumeAssignment, mounted: bool) -> C
         volume_id: assignment.volume_id.clone(),
         pin: assignment.pin,
         attachment: assignment.attachment,
-        parent: assignment.head.as_ref().map(|head| head.name.clone()).unwrap_or_default(),
+        parent: assignment.head.as_ref().map_or_default(|head| head.name.clone()),
         checkpoint: None,
         checkpoint_request: assignment.checkpoint_request,
         is_final: assignment.detached && !mounted,

@@ -168,7 +168,7 @@ impl State {
         }
         let plan = self.plan.as_ref();
         let (store_url, cluster_id) =
-            plan.map(|plan| (plan.store_url.clone(), plan.cluster_id.clone())).unwrap_or_default();
+            plan.map_or_default(|plan| (plan.store_url.clone(), plan.cluster_id.clone()));
         let running = Running {
             step,
             store_url,

@@ -22,7 +22,7 @@ pub(super) fn log(heartbeat: &v1::Heartbeat, agent: &AgentId, gate: &AgentGate) 
             let mut holders = sandbox.status.held.iter().map(|held| &held.agent).chain(&sandbox.status.agent);
             holders.any(|holder| holder == agent).then(|| sandbox.spec.name.clone())
         });
-        let namespace = name.as_ref().map(|name| name.namespace.to_string()).unwrap_or_default();
+        let namespace = name.as_ref().map_or_default(|name| name.namespace.to_string());
         let protocol = Some(entry.protocol()).filter(|protocol| *protocol != EgressProtocol::Unspecified);
         log_egress_refusal(&namespace, |line| {
             line.add_some("sandbox", name.map(|name| name.name))

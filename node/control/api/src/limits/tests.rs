@@ -1,5 +1,3 @@
-use std::convert::Infallible;
-
 use futures::{StreamExt, stream};
 use http_body_util::Full;
 use sandkeeper_statemachine::Role;
@@ -28,7 +26,7 @@ fn client(role: Role, namespace: &str) -> Caller {
 
 /// The response of an admitted call, or the reason of its rejection.
 async fn call(limits: &Limits, caller: &Caller, method: &str) -> Result<Response<Body>, String> {
-    let service = service_fn(async |_| Ok::<_, Infallible>(Response::new(Body::new(Full::from("response")))));
+    let service = service_fn(async |_| Ok::<_, !>(Response::new(Body::new(Full::from("response")))));
     let path = sandkeeper_proto::rpc::ALL
         .iter()
         .map(|rpc| rpc.path)

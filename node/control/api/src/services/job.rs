@@ -157,7 +157,7 @@ impl JobService for Api {
         Ok(Response::new(v1::ListJobCallbacksResponse {
             header: Some(self.header(&read)),
             callbacks: callbacks.collect(),
-            next_page_token: last.map(|(job, _)| job.id.to_string()).unwrap_or_default(),
+            next_page_token: last.map_or_default(|(job, _)| job.id.to_string()),
         }))
     }
 

@@ -221,8 +221,8 @@ pub(crate) fn refusal(status: &Status) -> v1::CallRefusal {
     v1::CallRefusal {
         code: status.code().into(),
         message: status.message().to_owned(),
-        reason: info.map(|info| info.reason.clone()).unwrap_or_default(),
-        metadata: info.map(|info| info.metadata.clone().into_iter().collect()).unwrap_or_default(),
+        reason: info.map_or_default(|info| info.reason.clone()),
+        metadata: info.map_or_default(|info| info.metadata.clone().into_iter().collect()),
         violations: violations.map(violation).collect(),
         retry_delay: delay.and_then(|delay| delay.try_into().ok()),
     }

@@ -1,6 +1,5 @@
 //! Fuzzes peer messages.
 
-use std::convert::Infallible;
 use std::fmt::Debug;
 
 use bytes::Bytes;
@@ -176,9 +175,9 @@ fn fuzz_state_chunks() {
     let framed = |chunk: Vec<u8>| [&(chunk.len() as u16).to_le_bytes()[..], &chunk].concat();
     let sample: Vec<u8> = world().state.snapshot_chunks().flat_map(framed).collect();
     fuzz!("state chunks", [sample], |bytes: &[u8]| {
-        let chunks = chunks_of(bytes).into_iter().map(Ok::<_, Infallible>);
+        let chunks = chunks_of(bytes).into_iter().map(Ok::<_, !>);
         let Ok(state) = State::from_snapshot_chunks(chunks) else { return false };
-        let again = state.snapshot_chunks().map(Ok::<_, Infallible>);
+        let again = state.snapshot_chunks().map(Ok::<_, !>);
         assert_eq!(State::from_snapshot_chunks(again).unwrap().state_digest(), state.state_digest());
         true
     });

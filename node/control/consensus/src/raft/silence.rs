@@ -35,7 +35,7 @@ impl SilenceService for SilenceApi {
         if ids.len() > MAX_AGENTS {
             return Err(Status::invalid_argument(format!("a request may name at most {MAX_AGENTS} agents")));
         }
-        let silences = ids.iter().map(|id| id.parse().map(|id| self.0.silence(&id)).unwrap_or_default());
+        let silences = ids.iter().map(|id| id.parse().map_or_default(|id| self.0.silence(&id)));
         Ok(Response::new(GetSilenceResponse { silences: silences.collect() }))
     }
 }

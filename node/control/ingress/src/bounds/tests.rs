@@ -64,7 +64,7 @@ impl Call {
 
     async fn failure(&mut self) -> (Code, String) {
         let status = self.next().await.unwrap_err();
-        (status.code(), status.get_details_error_info().map(|info| info.reason).unwrap_or_default())
+        (status.code(), status.get_details_error_info().map_or_default(|info| info.reason))
     }
 }
 

@@ -275,7 +275,7 @@ fn wake(event: &Event, replica: &Replica, sessions: &Sessions) {
 /// The other agents that hold a generation of the sandbox.
 fn other_holders(replica: &Replica, id: &SandboxId, known: Option<&AgentId>) -> Vec<AgentId> {
     replica.look(|view| {
-        let held = view.state.sandbox(id).map(|sandbox| &sandbox.status.held[..]).unwrap_or_default();
+        let held = view.state.sandbox(id).map_or_default(|sandbox| &sandbox.status.held[..]);
         held.iter().map(|held| &held.agent).filter(|agent| Some(*agent) != known).cloned().collect()
     })
 }

@@ -66,7 +66,7 @@ impl Planner {
             policy: state.egress_policy(namespace).map(egress_rules),
             hosts,
             sources: Some(egress_sources(state, spec)),
-            authority: authority.map(|authority| authority.certificate.clone()).unwrap_or_default(),
+            authority: authority.map_or_default(|authority| authority.certificate.clone()),
         }
     }
 

@@ -34,7 +34,7 @@ pub(super) fn create_command(
     let allocation = sandbox.allocation(generation);
     let connection = allocation.map(|held| &held.connection);
     let network = connection.map_or(0, |connection| mode(connection.mode).into());
-    let host_ports = connection.map(host_ports).unwrap_or_default();
+    let host_ports = connection.map_or_default(host_ports);
     // The worker adds the trace context, the reservation and the egress plan.
     v1::CreateCommand {
         traceparent: String::new(),
@@ -52,7 +52,7 @@ pub(super) fn create_command(
         exposed_ports: spec.template.ports.iter().map(|port| i32::from(*port)).collect(),
         resources: Some(resources(spec.template.resources)),
         reservation: None,
-        devices: allocation.map(|held| texts(held.devices())).unwrap_or_default(),
+        devices: allocation.map_or_default(|held| texts(held.devices())),
         labels: (&state.labels_for_agent(sandbox)).into(),
         expires_in_nanos: remaining,
         expire_time: sandbox.end_time().map(|time| time.0),

@@ -29,7 +29,7 @@ impl Images {
         let images = Arc::new(BTreeSet::from_iter(images));
         let reported =
             self.reported.insert(agent.clone(), Reported { by: reporter, images: Arc::clone(&images) });
-        let before = reported.map(|reported| reported.images).unwrap_or_default();
+        let before = reported.map_or_default(|reported| reported.images);
         // Most lists differ from the last one by one image, and a large fleet has many agents with each.
         for gone in before.difference(&images) {
             self.remove(agent, gone);

@@ -3,7 +3,6 @@
 //! A request is first tried without waiting, so only those that must wait count towards the limit on waits. It is then
 //! repeated with a queue timeout. The cluster keeps the queue, and undoes the request if its time passes.
 
-use std::convert::Infallible;
 use std::sync::OnceLock;
 use std::time::Duration;
 
@@ -30,9 +29,9 @@ pub(super) struct Queue {
 }
 
 impl FromRequestParts<Gateway> for Queue {
-    type Rejection = Infallible;
+    type Rejection = !;
 
-    async fn from_request_parts(parts: &mut Parts, gateway: &Gateway) -> Result<Self, Infallible> {
+    async fn from_request_parts(parts: &mut Parts, gateway: &Gateway) -> Result<Self, !> {
         let timeout = gateway.config().e2b_queue_timeout.unwrap_or(DEFAULT_TIMEOUT);
         Ok(Self {
             admission: Admission::from_extensions(&parts.extensions),

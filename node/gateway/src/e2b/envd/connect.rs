@@ -1,6 +1,5 @@
 //! The Connect protocol with the JSON codec, and envd's errors.
 
-use std::convert::Infallible;
 use std::time::Duration;
 
 use axum::body::{Body, BodyDataStream};
@@ -126,9 +125,9 @@ pub(super) struct Incoming {
 }
 
 impl<S: Send + Sync> FromRequest<S> for Incoming {
-    type Rejection = Infallible;
+    type Rejection = !;
 
-    async fn from_request(request: Request, _: &S) -> Result<Self, Infallible> {
+    async fn from_request(request: Request, _: &S) -> Result<Self, !> {
         let admission = Admission::from_extensions(request.extensions());
         Ok(Self {
             body: request.into_body().into_data_stream(),
@@ -208,8 +207,7 @@ pub(super) fn stream<T: Serialize + Send>(
         };
         yield envelope::end_of_stream(&end);
     };
-    ([(CONTENT_TYPE, STREAM_TYPE), UNBUFFERED], Body::from_stream(frames.map(Ok::<_, Infallible>)))
-        .into_response()
+    ([(CONTENT_TYPE, STREAM_TYPE), UNBUFFERED], Body::from_stream(frames.map(Ok::<_, !>))).into_response()
 }
 
 /// Rejects other codecs and compression. Also moves the error of a streaming call into an end-of-stream message, because

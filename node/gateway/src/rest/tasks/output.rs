@@ -1,7 +1,5 @@
 //! The output and the exit of a command, as JSON and as server-sent events.
 
-use std::convert::Infallible;
-
 use axum::body::Bytes;
 use axum::response::sse::Event;
 use base64::Engine;
@@ -95,7 +93,7 @@ impl From<v1::ProcessUsage> for ProcessUsage {
 pub(super) struct Running {
     output: ExecOutput,
     /// Writes the input. It never completes, so every call of [`Self::next`] may poll it.
-    feed: BoxFuture<'static, Infallible>,
+    feed: BoxFuture<'static, !>,
 }
 
 impl Running {

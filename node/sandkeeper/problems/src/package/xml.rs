@@ -30,22 +30,21 @@ impl Element {
 
     fn read(mut self, reader: &mut Reader<&[u8]>, depth: usize) -> Result<Self> {
         ensure!(depth <= MAX_DEPTH, "the elements exceed the limit of {MAX_DEPTH} levels");
-        let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
         loop {
             match reader.read_event()? {
                 Event::Start(tag) => {
-                    let mut child = Self { name: text(tag.name().0), ..Self::default() };
+                    let mut child = Self { name: tag.name().0.to_owned(), ..Self::default() };
                     for attribute in tag.attributes() {
                         let attribute = attribute?;
                         let value = attribute.normalized_value(XmlVersion::Implicit1_0)?;
-                        child.attributes.push((text(attribute.key.0), value.into_owned()));
+                        child.attributes.push((attribute.key.0.to_owned(), value.into_owned()));
                     }
                     self.children.push(child.read(reader, depth + 1)?);
                 }
-                Event::Text(part) => self.text += &text(&part),
-                Event::CData(part) => self.text += &text(&part),
+                Event::Text(part) => self.text += &part,
+                Event::CData(part) => self.text += &part,
                 Event::GeneralRef(name) => {
-                    self.text += &quick_xml::escape::unescape(&format!("&{};", text(&name)))?
+                    self.text += &quick_xml::escape::unescape(&format!("&{};", &*name))?
                 }
                 Event::Eof if depth > 0 => bail!("<{}> is not closed", self.name),
                 Event::End(_) | Event::Eof => return Ok(self),

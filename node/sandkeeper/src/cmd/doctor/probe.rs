@@ -1,6 +1,5 @@
 //! Gathers facts within a timeout, because a broken machine may have a hung disk or program.
 
-use std::convert::Infallible;
 use std::fmt;
 use std::path::Path;
 use std::process::Stdio;
@@ -67,7 +66,7 @@ impl Prober {
         self,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Probed<T> {
-        self.run(move || Ok::<_, Infallible>(work())).await
+        self.run(move || Ok::<_, !>(work())).await
     }
 
     pub async fn connect(self, address: &str) -> Probed<()> {

@@ -1,7 +1,6 @@
 //! Progress reports for commands that wait while agents upload or download volumes.
 
 use std::cell::RefCell;
-use std::convert::Infallible;
 use std::time::Duration;
 
 use sandkeeper_cli_base::output::{ByteCount, Step, with_steps};
@@ -68,7 +67,7 @@ async fn report<T>(
                 Err(_) => {}
             }
         }
-        std::future::pending::<Infallible>().await
+        std::future::pending::<!>().await
     };
     tokio::select! {
         done = Box::pin(with_steps(|| current.borrow().clone(), work)) => done,

@@ -8,7 +8,6 @@ mod kept_files;
 mod layers;
 mod new_image;
 
-use std::convert::Infallible;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -157,7 +156,7 @@ impl World {
 }
 
 fn reloaded(state: &State) -> State {
-    State::from_snapshot_chunks(state.snapshot_chunks().map(Ok::<_, Infallible>)).unwrap()
+    State::from_snapshot_chunks(state.snapshot_chunks().map(Ok::<_, !>)).unwrap()
 }
 
 #[test]

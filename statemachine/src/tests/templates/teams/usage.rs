@@ -1,7 +1,5 @@
 //! Usage over time.
 
-use std::convert::Infallible;
-
 use proptest::prelude::*;
 
 use super::*;
@@ -27,7 +25,7 @@ proptest! {
                 lives.push((size, world.state.last_time(), Timestamp(i64::MAX)));
             }
         }
-        let state = State::from_snapshot_chunks(world.state.snapshot_chunks().map(Ok::<_, Infallible>)).unwrap();
+        let state = State::from_snapshot_chunks(world.state.snapshot_chunks().map(Ok::<_, !>)).unwrap();
         let times: Vec<_> = lives.iter().flat_map(|life| [life.1, life.2]).chain([Timestamp(i64::MIN)]).collect();
         for since in &times {
             for until in times.iter().filter(|until| *until > since) {

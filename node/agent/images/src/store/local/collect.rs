@@ -18,7 +18,7 @@ use crate::KEPT_FOR;
 impl Store {
     /// Releases what the lease holds, and removes those parts that have got no name.
     pub(crate) fn end_lease(&self) -> io::Result<()> {
-        let held = self.held.as_ref().map(|held| std::mem::take(&mut *held.lock())).unwrap_or_default();
+        let held = self.held.as_ref().map_or_default(|held| std::mem::take(&mut *held.lock()));
         for file in held.into_values() {
             file.set_modified(SystemTime::UNIX_EPOCH)?;
             // A child process that is being started may share the descriptor.

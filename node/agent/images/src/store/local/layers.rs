@@ -252,7 +252,7 @@ impl Store {
             Ok(bytes) => layer.verify(&digest).map(|()| bytes),
             Err(ApplyError { error, .. }) if is_host_fault(&error) => Err(fault(error)),
             Err(ApplyError { entry, error }) => {
-                let entry = entry.map(|path| format!(", entry {path}")).unwrap_or_default();
+                let entry = entry.map_or_default(|path| format!(", entry {path}"));
                 Err(UnpackError::Corrupt(format!(
                     "cannot unpack layer {}{entry}: {error}",
                     layer.blob.digest
@@ -299,7 +299,7 @@ fn while_syncing<T>(dir: &Path, work: impl FnOnce() -> io::Result<T>) -> io::Res
 }
 
 fn names_below(layer: &Path) -> io::Result<Vec<String>> {
-    Ok(read_record::<LayerRecord>(&layer.join(RECORD))?.map(|record| record.below).unwrap_or_default())
+    Ok(read_record::<LayerRecord>(&layer.join(RECORD))?.map_or_default(|record| record.below))
 }
 
 /// Detects the compression by content, because archives often state the wrong media type.

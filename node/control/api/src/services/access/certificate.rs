@@ -55,7 +55,7 @@ impl CertificateService for Api {
         }
         // A damaged issuer must not hold up the CA bundle. Joins and renewals report it.
         let issuer = self.read_tls_dir(Authority::load).await.ok().flatten();
-        let issuer = issuer.as_ref().map(without_cross_certificate).unwrap_or_default();
+        let issuer = issuer.as_ref().map_or_default(without_cross_certificate);
         Ok(Response::new(v1::GetTrustResponse { ca: credentials.ca_pem(), issuer }))
     }
 

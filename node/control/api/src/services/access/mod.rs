@@ -148,8 +148,7 @@ impl AccessService for Api {
         let read = self.read(None, call.deadline).await?;
         let id = request.get_ref().sandbox_id.parse::<SandboxId>().ok();
         let namespace = id.and_then(|id| read.state.sandbox(&id)).map(|sandbox| &sandbox.spec.name.namespace);
-        let tokens =
-            namespace.map(|namespace| signers::tokens(&read.state, Some(namespace))).unwrap_or_default();
+        let tokens = namespace.map_or_default(|namespace| signers::tokens(&read.state, Some(namespace)));
         Ok(Response::new(v1::ListSandboxTokensResponse { header: Some(self.header(&read)), tokens }))
     }
 
@@ -300,7 +299,7 @@ fn describe<T>(request: &Request<T>, state: &State) -> v1::WhoAmIResponse {
     };
     let mut response = v1::WhoAmIResponse {
         name: principal.name.to_string(),
-        namespace: principal.namespace.as_ref().map(ToString::to_string).unwrap_or_default(),
+        namespace: principal.namespace.as_ref().map_or_default(ToString::to_string),
         grants: access::grants(principal.grants),
         on_behalf_of: principal.on_behalf_of.as_deref().unwrap_or_default().to_owned(),
         ..certified(access::role(principal.role))

@@ -29,7 +29,7 @@ pub(super) fn tokens(state: &State, namespace: Option<&Label>) -> Vec<v1::Sandbo
         .map(|token| v1::SandboxToken {
             token_id: token.id().to_string(),
             grants: access::grants(token.grants()),
-            namespace: token.spec.namespace.as_ref().map(ToString::to_string).unwrap_or_default(),
+            namespace: token.spec.namespace.as_ref().map_or_default(ToString::to_string),
         })
         .collect()
 }

@@ -113,7 +113,7 @@ impl Api {
         let state = self.read(None, call.deadline).await?.state;
         self.probe_store(&state).await?;
         let base = shared_base(&state, source);
-        let shared = base.as_ref().map(|base| blobs_of(&state, base)).unwrap_or_default();
+        let shared = base.as_ref().map_or_default(|base| blobs_of(&state, base));
         let at_rest = source.readable_layer().filter(|_| source.status.held.is_empty());
         let task = if at_rest.is_some() || state.agent_keeps_layers(source) {
             Task::CommitLayer(v1::LayerCommitTask {

@@ -88,7 +88,7 @@ impl Api {
         digest: BlobDigest,
         base: Option<ClusterImage>,
     ) -> Result<Arc<ImageContent>, Status> {
-        let shared = base.as_ref().map(|base| blobs_of(state, base)).unwrap_or_default();
+        let shared = base.as_ref().map_or_default(|base| blobs_of(state, base));
         let is_shared = |layer: &&Descriptor| {
             layer.digest.parse().is_ok_and(|digest: BlobDigest| shared.get(&digest) == Some(&layer.size))
         };

@@ -79,10 +79,7 @@ impl Upload {
     async fn store(&self, mut content: Content) -> Result<Uploaded, Status> {
         // The store cannot be replaced while the upload is open.
         let state = self.api.read(None, Instant::now() + DEFAULT_DEADLINE).await?.state;
-        let blob = BlobRef {
-            cluster: state.cluster().map(|cluster| cluster.id).unwrap_or_default(),
-            id: self.object,
-        };
+        let blob = BlobRef { cluster: state.cluster().map_or_default(|cluster| cluster.id), id: self.object };
         let mut writer = Writer::new(self.api.blob_store(&state).await?, blob).await?;
         drop(state);
         let mut size = 0;

@@ -28,7 +28,7 @@ impl Api {
         let file = parts.raft.newest_snapshot().ok_or_else(|| fault("the snapshot is missing"))?;
         let digests = SnapshotHeader::read(&file).map_err(|error| fault(&error.to_string()))?.digests();
         let header = v1::BackupHeader {
-            cluster_id: read.state.cluster().map(|cluster| cluster.id.to_string()).unwrap_or_default(),
+            cluster_id: read.state.cluster().map_or_default(|cluster| cluster.id.to_string()),
             revision: digests.revision,
             history_digest: digests.history.to_string(),
             state_digest: digests.state.to_string(),

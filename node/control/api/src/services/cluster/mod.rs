@@ -259,8 +259,8 @@ impl ClusterService for Api {
             version: sandkeeper_proto::PRODUCT_VERSION.to_owned(),
             state: convert::state_name(&status, parts.stop.is_cancelled()).to_owned(),
             term: status.term,
-            leader: leader.map(|member| member.member.name.clone()).unwrap_or_default(),
-            leader_address: leader.map(|member| member.member.api_address.clone()).unwrap_or_default(),
+            leader: leader.map_or_default(|member| member.member.name.clone()),
+            leader_address: leader.map_or_default(|member| member.member.api_address.clone()),
             last_log_index: status.last_log_index.unwrap_or(0),
             applied_index: index(status.applied),
             snapshot_index: index(status.snapshot),
@@ -283,7 +283,7 @@ impl ClusterService for Api {
                 let blobs = inherited_blobs(&state).count();
                 convert::restored(restored, inherited(&state).count() as u64, blobs as u64)
             }),
-            predecessor_id: predecessor.map(|id| id.to_string()).unwrap_or_default(),
+            predecessor_id: predecessor.map_or_default(|id| id.to_string()),
             history_missing_entries: status.fetching.missing_entries,
             disk_free_bytes: usage.free,
             disk_low_water_bytes: usage.mark,

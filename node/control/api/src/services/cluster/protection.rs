@@ -17,7 +17,7 @@ use crate::services::call::Call;
 use crate::services::status::{fault, rejected};
 
 fn fingerprint_of(pem: &str) -> String {
-    CertificateInfo::from_pem(pem).map(|info| info.fingerprint).unwrap_or_default()
+    CertificateInfo::from_pem(pem).map_or_default(|info| info.fingerprint)
 }
 
 impl Api {
@@ -27,14 +27,8 @@ impl Api {
         Ok(v1::GetProtectionResponse {
             header: Some(self.header(&read)),
             hardened: protection.hardened,
-            root: self
-                .parts()
-                .raft
-                .security()
-                .credentials()
-                .map(Credentials::ca_fingerprint)
-                .unwrap_or_default(),
-            saved_root: protection.saved_root.as_deref().map(fingerprint_of).unwrap_or_default(),
+            root: self.parts().raft.security().credentials().map_or_default(Credentials::ca_fingerprint),
+            saved_root: protection.saved_root.as_deref().map_or_default(fingerprint_of),
         })
     }
 

@@ -49,7 +49,7 @@ pub(crate) fn token(state: &State, token: &Token, now: Timestamp) -> v1::Token {
     v1::Token {
         name: spec.name.to_string(),
         role: role(spec.role).into(),
-        namespace: spec.namespace.as_ref().map(ToString::to_string).unwrap_or_default(),
+        namespace: spec.namespace.as_ref().map_or_default(ToString::to_string),
         grants: grants(spec.grants),
         create_time: token.created.0,
         expire_time: token.expires.map_or(0, |time| time.0),

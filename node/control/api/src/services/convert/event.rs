@@ -82,13 +82,13 @@ impl Filter {
     /// Encodes the filter for a request to a peer.
     pub(crate) fn to_wire(&self) -> v1::EventFilter {
         fn text<T: ToString>(value: Option<&T>) -> String {
-            value.map(ToString::to_string).unwrap_or_default()
+            value.map_or_default(ToString::to_string)
         }
         v1::EventFilter {
             namespace: text(self.namespace.as_ref()),
             name: text(self.name.as_ref()),
             sandbox_id: text(self.sandbox.as_ref()),
-            volume: self.volume.as_ref().map(VolumeName::short).unwrap_or_default(),
+            volume: self.volume.as_ref().map_or_default(VolumeName::short),
             agent_id: text(self.agent.as_ref()),
             types: self.types.iter().map(|kind| (*kind).into()).collect(),
         }
@@ -257,13 +257,13 @@ pub(crate) fn event(revision: Revision, time: Timestamp, event: &Event) -> v1::E
         r#type: event_type(&event.kind).into(),
         actor: header.actor.to_string(),
         reason: header.reason.clone(),
-        request_id: header.request.as_ref().map(|request| request.id.to_string()).unwrap_or_default(),
-        agent_id: subject.agent.as_ref().map(ToString::to_string).unwrap_or_default(),
+        request_id: header.request.as_ref().map_or_default(|request| request.id.to_string()),
+        agent_id: subject.agent.as_ref().map_or_default(ToString::to_string),
         generation: generation(&event.kind),
         previous_revision: header.previous,
         reservation: event.kind.reservation().map(resources),
         assigned_devices: texts(event.kind.assigned_devices()),
-        namespace: namespace_of_kind(event).map(ToString::to_string).unwrap_or_default(),
+        namespace: namespace_of_kind(event).map_or_default(ToString::to_string),
         ..v1::Event::default()
     };
     match &event.kind {

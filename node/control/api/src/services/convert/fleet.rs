@@ -188,8 +188,8 @@ pub(crate) fn departure(wire: Option<Step>) -> Result<Departure, Rejection> {
 fn device(device: &AgentDevice<'_>) -> v1::Device {
     v1::Device {
         name: device.name.to_string(),
-        sandbox_id: device.holder.map(|holder| holder.id.to_string()).unwrap_or_default(),
-        sandbox: device.holder.map(|holder| holder.spec.name.to_string()).unwrap_or_default(),
+        sandbox_id: device.holder.map_or_default(|holder| holder.id.to_string()),
+        sandbox: device.holder.map_or_default(|holder| holder.spec.name.to_string()),
         missing: device.is_missing,
     }
 }
@@ -223,10 +223,10 @@ fn agent(agent: &Agent, disk: DiskCapacity, session: Option<&Session>, recovery_
         host: spec.host.clone(),
         revision: agent.revision,
         connected: session.is_some(),
-        connection_id: session.map(|session| session.connection_id.clone()).unwrap_or_default(),
+        connection_id: session.map_or_default(|session| session.connection_id.clone()),
         store_error: session.and_then(|session| session.volumes.store_error()).unwrap_or_default(),
-        tunnel_error: session.map(|session| session.tunnel_error.lock().clone()).unwrap_or_default(),
-        device_errors: session.map(|session| session.devices.errors()).unwrap_or_default(),
+        tunnel_error: session.map_or_default(|session| session.tunnel_error.lock().clone()),
+        device_errors: session.map_or_default(|session| session.devices.errors()),
         busy: session.is_some_and(Session::is_busy),
         tls_roots: session.and_then(|session| session.tls_roots.lock().clone()),
         reason: agent.reason.clone(),

@@ -150,7 +150,7 @@ pub(crate) fn content(state: &State, namespace: &Label, content: &ImageContent) 
 }
 
 pub(crate) fn image(state: &State, found: FoundImage<'_>) -> v1::Image {
-    let name = found.name.map(ToString::to_string).unwrap_or_default();
+    let name = found.name.map_or_default(ToString::to_string);
     v1::Image {
         name,
         create_time: found.time.0,

@@ -89,7 +89,7 @@ impl<Key: Ord + Clone> Paging<Key> {
     ) -> Page<T> {
         let page: Vec<T> = items.by_ref().take(self.size).collect();
         let more = page.len() == self.size && items.next().is_some();
-        let next_token = page.last().filter(|_| more).map(token).unwrap_or_default();
+        let next_token = page.last().filter(|_| more).map_or_default(token);
         Page { items: page, next_token }
     }
 

@@ -106,7 +106,7 @@ pub(crate) fn quota(state: &State, namespace: Option<&Label>) -> v1::Quota {
     let inherited = own.is_none() && default.is_some();
     let (limits, rules) = own.or(default).unwrap_or_default();
     v1::Quota {
-        namespace: namespace.map(ToString::to_string).unwrap_or_default(),
+        namespace: namespace.map_or_default(ToString::to_string),
         limits: Some(v1::QuotaLimits {
             sandboxes: limits.sandboxes,
             cpu_millis: limits.cpu_millis,

@@ -32,7 +32,7 @@ pub(crate) fn key(key: &SshKey) -> v1::SshKey {
         signed_up: key.origin == SshKeyOrigin::SignUp,
         grants: access::grants(key.grants),
         unverified: key.is_unverified(),
-        boxes_of: key.boxes_of.map(|owner| owner.to_string()).unwrap_or_default(),
+        boxes_of: key.boxes_of.map_or_default(|owner| owner.to_string()),
     }
 }
 

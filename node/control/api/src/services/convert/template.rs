@@ -184,7 +184,7 @@ fn wire_spec(spec: &TemplateSpec) -> v1::CreateSandboxRequest {
 
     let owned = |volume: &OwnedVolume| v1::OwnedVolume {
         size_bytes: volume.size_bytes.unwrap_or_default(),
-        from_snapshot: volume.from.as_ref().map(ToString::to_string).unwrap_or_default(),
+        from_snapshot: volume.from.as_ref().map_or_default(ToString::to_string),
     };
     v1::CreateSandboxRequest {
         image: template.image.clone(),

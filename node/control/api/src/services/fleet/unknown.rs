@@ -68,7 +68,7 @@ impl Api {
         let predecessor = read.state.cluster().and_then(|cluster| cluster.predecessor);
         Ok(v1::RehomeAgentsResponse {
             header: Some(self.header(&read)),
-            from_cluster_id: predecessor.map(|id| id.to_string()).unwrap_or_default(),
+            from_cluster_id: predecessor.map_or_default(|id| id.to_string()),
         })
     }
 }

@@ -1,7 +1,5 @@
 //! Converts a multiplexed write to the request of a plain call, and that call's response to a result.
 
-use std::convert::Infallible;
-
 use axum::http::{HeaderName, HeaderValue, Method, Request, Response, Uri};
 use bytes::{BufMut, Bytes};
 use futures::future::BoxFuture;
@@ -21,7 +19,7 @@ use crate::services::oversized::too_large;
 use crate::services::status::rejected;
 
 /// The services of the API port, behind authorization, tracing and limits.
-pub(in crate::services) type Services = BoxCloneSyncService<Request<Body>, Response<Body>, Infallible>;
+pub(in crate::services) type Services = BoxCloneSyncService<Request<Body>, Response<Body>, !>;
 
 pub(super) fn serve(
     services: Services,

@@ -123,7 +123,7 @@ impl Api {
             return Err(store_unavailable("it is not the cluster's volume store"));
         }
         let store = self.blob_store(&state).await?;
-        let cluster = state.cluster().map(|cluster| cluster.id).unwrap_or_default();
+        let cluster = state.cluster().map_or_default(|cluster| cluster.id);
         Ok(Access { store, store_url, cluster, rights: AgentRights::new(state, agent, checkpoint) })
     }
 }

@@ -122,7 +122,7 @@ impl Api {
 /// Adds to the error of a commit where the files are. A client must not repeat it unasked, because every attempt freezes
 /// the container.
 fn not_stopped(sandbox: &Sandbox, why: &str) -> Status {
-    let agent = sandbox.holder().map(ToString::to_string).unwrap_or_default();
+    let agent = sandbox.holder().map_or_default(ToString::to_string);
     let text =
         format!("{} is not stopped, and its files are still on agent {agent}: {why}", sandbox.spec.name);
     Problem::new(Reason::FilesNotKept, text).with("agent_id", &agent).status()

@@ -70,7 +70,7 @@ impl Api {
             timestamps: wire.timestamps,
             positions: true,
             heartbeat_backoff: wire.heartbeat_backoff,
-            position: from.as_ref().map(|from| from.in_log.clone()).unwrap_or_default(),
+            position: from.as_ref().map_or_default(|from| from.in_log.clone()),
         };
         let wanted = only_sandbox_ref(wire.r#ref.as_ref()).map_err(rejected)?;
         let read = self.read(None, call.deadline).await?;

@@ -19,7 +19,7 @@ pub(in crate::services) fn to_checkpoint(
         Command::ForkSandbox { target, .. } => {
             let source = Scope::for_actor(&request.actor).find(state, &target.sandbox);
             let has_files = |volume: &&Volume| volume.name.kind != VolumeKind::Machine;
-            source.map(|source| state.volumes_of(source).filter(has_files).collect()).unwrap_or_default()
+            source.map_or_default(|source| state.volumes_of(source).filter(has_files).collect())
         }
         Command::Volume(command) if let VolumeCommand::CreateSnapshot { volume, .. } = &**command => {
             state.volume_named(volume).into_iter().collect()

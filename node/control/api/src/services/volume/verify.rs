@@ -52,7 +52,7 @@ struct Report {
 
 /// The references to checkpoints that another cluster stores.
 pub(in crate::services) fn inherited(state: &State) -> impl Iterator<Item = Reference<'_>> {
-    let cluster = state.cluster().map(|cluster| cluster.id).unwrap_or_default();
+    let cluster = state.cluster().map_or_default(|cluster| cluster.id);
     state.references().filter(move |found| !is_stored_by(cluster, &found.checkpoint.name))
 }
 
@@ -228,7 +228,7 @@ impl Api {
     ) -> Result<(), Failure> {
         let inspector = self.inspector(Some(actor), false, &report.progress).await?;
         let replica = self.parts().raft.replica();
-        let cluster = state.cluster().map(|cluster| cluster.id).unwrap_or_default();
+        let cluster = state.cluster().map_or_default(|cluster| cluster.id);
         let foreign = |id| {
             let checkpoint =
                 replica.look(|view| view.state.reference(&id).map(|found| stored(found.checkpoint)));
@@ -278,7 +278,7 @@ impl Api {
             namespace: namespace.to_string(),
             name: digest.to_string(),
             is_blob: true,
-            inherited_from: foreign.map(|cluster| cluster.to_string()).unwrap_or_default(),
+            inherited_from: foreign.map_or_default(|cluster| cluster.to_string()),
             ..result
         }
     }
@@ -290,7 +290,7 @@ impl Api {
         let volume = named_in.volume(&id).map(|found| (&found.name.namespace, found.name.short()));
         let is_snapshot = snapshot.is_some();
         let (namespace, name) =
-            snapshot.or(volume).map(|(namespace, name)| (namespace.to_string(), name)).unwrap_or_default();
+            snapshot.or(volume).map_or_default(|(namespace, name)| (namespace.to_string(), name));
         let state = self.parts().raft.replica().state();
         let inherited_from = inherited_from(state.reference(&id).map(|found| found.checkpoint), &state);
         v1::VolumeResult { namespace, name, is_snapshot, inherited_from, ..encode(finding) }

@@ -66,7 +66,7 @@ pub(in crate::applier) struct Inventory {
 impl Inventory {
     /// Leaves out invalid items, so that one of them does not block the agent's other volumes.
     pub(in crate::applier) fn decode(wire: v1::VolumeInventory, agent: &AgentId, state: &State) -> Self {
-        let cluster = state.cluster().map(|cluster| cluster.id).unwrap_or_default();
+        let cluster = state.cluster().map_or_default(|cluster| cluster.id);
         let mut inventory = Self::default();
         if wire.copies.len() > MAX_COPIES || wire.offers.len() > MAX_PINNED_VOLUMES {
             inventory.problem =

@@ -132,7 +132,7 @@ fn assignment(volume: &Volume) -> Option<v1::VolumeAssignment> {
         next_sequence: volume.checkpoints + 1,
         checkpoint_request: volume.open_request().map_or(0, |request| request.0),
         vm_written: volume.vm_written.is_some(),
-        repair_id: volume.damage.as_ref().map(|damage| damage.repair.to_string()).unwrap_or_default(),
+        repair_id: volume.damage.as_ref().map_or_default(|damage| damage.repair.to_string()),
     })
 }
 

@@ -113,8 +113,7 @@ impl Activity {
 
     /// Whether the agent has reported the terms that the state wants.
     pub(super) fn has_terms(&self, sandbox: &Sandbox) -> bool {
-        self.0.get(&sandbox.id).map(|reported| reported.terms).unwrap_or_default()
-            == SuspensionTerms::wanted(sandbox)
+        self.0.get(&sandbox.id).map_or_default(|reported| reported.terms) == SuspensionTerms::wanted(sandbox)
     }
 
     /// The digest of the egress plan that the agent has reported for a running sandbox.

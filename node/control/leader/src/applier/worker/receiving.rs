@@ -80,7 +80,7 @@ impl Worker {
         steady: SteadySet,
         replica: &Replica,
     ) {
-        let sent = self.view.take().map(|known| known.sent).unwrap_or_default();
+        let sent = self.view.take().map_or_default(|known| known.sent);
         self.view = Some(AgentView { processed, sent, ..AgentView::default() });
         self.steady = steady;
         self.activity = Activity::default();

@@ -111,7 +111,7 @@ async fn require_unused(store: &Store, state: &State, id: Uuid) -> Result<(), Er
             || state.damaged_references().any(|found| found.damage.is_some_and(|damage| damage.repair == id))
             || state.referenced_checkpoints().any(|checkpoint| checkpoint.name.contains(&text))
     });
-    let cluster = state.cluster().map(|cluster| cluster.id).unwrap_or_default();
+    let cluster = state.cluster().map_or_default(|cluster| cluster.id);
     if is_known.await? || store.has_owner(cluster, id).await? {
         return Err(Error::Denied(format!(
             "cannot salvage copy {id}: its id is in use in the volume store; if an earlier salvage of it was deleted, \

@@ -50,7 +50,7 @@ pub(super) fn open(
         // Sync the record before acting on it, because it may be only in the page cache.
         end.save(end.record())?;
     }
-    let promised = Promised::new(&meta, recorded.as_ref().map(EndFile::record).unwrap_or_default());
+    let promised = Promised::new(&meta, recorded.as_ref().map_or_default(EndFile::record));
     meta.vote = promised.last_vote(&meta)?;
     let mut journal = Journal::open(root, &options, Arc::clone(&counters))?;
     let rebuilt =

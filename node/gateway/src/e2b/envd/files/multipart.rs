@@ -3,7 +3,6 @@
 //! axum's parser buffers all input that is ready, and part headers of any size. It therefore gets a chunk only when it
 //! cannot continue without one.
 
-use std::convert::Infallible;
 use std::pin::pin;
 
 use axum::body::Body;
@@ -37,7 +36,7 @@ pub(super) struct Part<C> {
 struct Feeder<'a> {
     content: &'a mut Content,
     /// Holds at most one chunk.
-    parser: mpsc::UnboundedSender<Result<Bytes, Infallible>>,
+    parser: mpsc::UnboundedSender<Result<Bytes, !>>,
 }
 
 impl<'a> Parts<'a> {

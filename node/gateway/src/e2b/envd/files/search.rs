@@ -35,7 +35,7 @@ pub(super) async fn find(
         return Ok(Some(found));
     }
     // Each client address gets the share of the queue that a namespace gets of other pools.
-    let address = audit::address().map(|address| address.to_string()).unwrap_or_default();
+    let address = audit::address().map_or_default(|address| address.to_string());
     let _queued = signers.cluster_queue.take(&Claim::namespace(&address)).map_err(|_| overloaded())?;
     let guard = timeout(gateway.own_client().deadline(), signers.cluster_lock.clone().lock_owned()).await;
     let guard = guard.map_err(|_| overloaded())?;

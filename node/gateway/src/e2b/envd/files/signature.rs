@@ -91,7 +91,7 @@ impl SignedUrl<'_> {
         v1::FindUrlSignerRequest {
             sandbox_id: sandbox_id.to_owned(),
             before: format!("{path}:{operation}:{user}:"),
-            after: expiration.map(|time| format!(":{time}")).unwrap_or_default(),
+            after: expiration.map_or_default(|time| format!(":{time}")),
             signature: signature.to_owned(),
         }
     }

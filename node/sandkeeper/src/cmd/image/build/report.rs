@@ -1,7 +1,6 @@
 //! Shows a running build on standard error: its log, or only its progress.
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 
 use indicatif::{ProgressBar, ProgressStyle};
 use parking_lot::Mutex;
@@ -99,7 +98,7 @@ impl Report {
     }
 
     /// Shows the progress until the future is dropped.
-    pub async fn refresh(&self) -> Infallible {
+    pub async fn refresh(&self) -> ! {
         if self.detail != Detail::Progress {
             return std::future::pending().await;
         }

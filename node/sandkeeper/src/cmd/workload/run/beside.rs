@@ -1,7 +1,6 @@
 //! A job that runs beside the sandbox's main command, as with `exec`. A warm instance already runs its template's command,
 //! and a main command has neither input nor a terminal.
 
-use std::convert::Infallible;
 use std::mem::take;
 use std::time::Duration;
 
@@ -100,7 +99,7 @@ pub async fn execute(
 }
 
 /// Keeps the sandbox's expiry ahead of the clock. Its main command never exits, so nothing else would end it.
-async fn expire_if_abandoned(sandbox: &v1::Sandbox, context: &Context) -> Infallible {
+async fn expire_if_abandoned(sandbox: &v1::Sandbox, context: &Context) -> ! {
     loop {
         let renew = v1::UpdateSandboxRequest {
             r#ref: Some(target::by_id(sandbox)),

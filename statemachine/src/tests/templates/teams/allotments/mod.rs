@@ -4,8 +4,6 @@ mod devices;
 mod properties;
 mod reservations;
 
-use std::convert::Infallible;
-
 use smol_str::SmolStr;
 
 use super::*;
@@ -83,7 +81,7 @@ fn agent_of(world: &World, text: &str) -> Option<String> {
 }
 
 fn assert_snapshot_has_same_indexes(state: &State) {
-    let loaded = State::from_snapshot_chunks(state.snapshot_chunks().map(Ok::<_, Infallible>)).unwrap();
+    let loaded = State::from_snapshot_chunks(state.snapshot_chunks().map(Ok::<_, !>)).unwrap();
     assert!(loaded == *state, "the indexes differ from those of a snapshot");
 }
 

@@ -1,5 +1,3 @@
-use std::os::unix::fs::MetadataExt as _;
-
 use tar::EntryType::{Block, Char, Directory as Dir, GNULongName, Link, Regular, Symlink};
 
 use super::*;

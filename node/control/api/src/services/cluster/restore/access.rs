@@ -21,8 +21,7 @@ pub(super) fn list(state: &State, restored: Timestamp, has_certificate: bool, fi
     }
     for token in state.tokens() {
         if state.token_state(token, state.last_time()) == TokenState::Disabled {
-            let scope =
-                token.spec.namespace.as_ref().map(|namespace| format!(" in {namespace}")).unwrap_or_default();
+            let scope = token.spec.namespace.as_ref().map_or_default(|namespace| format!(" in {namespace}"));
             let detail =
                 format!("role {}{scope}{}", token.spec.role.as_str(), grants_text(token.spec.grants));
             add("token", token.spec.name.to_string(), &detail);

@@ -89,7 +89,7 @@ impl Findings {
         if self.found.get(&key).is_some_and(|known| change.is_none() || !known.change.is_empty()) {
             return;
         }
-        let text = change.as_ref().map(|change| change.text.clone()).unwrap_or_default();
+        let text = change.as_ref().map_or_default(|change| change.text.clone());
         self.changes.extend(change.map(|change| Change { text: format!("{kind} {name}: {text}"), ..change }));
         self.found
             .insert(key, v1::RestoreFinding { kind: kind.to_owned(), name, differs, detail, change: text });

@@ -186,7 +186,7 @@ pub(crate) fn job(job: &Job, state: &State) -> v1::Job {
         namespace: job.name.namespace.to_string(),
         create_time: job.created.0,
         expire_time: job.expires().map_or(0, |time| time.0),
-        tag: job.note.as_ref().map(|note| note.tag.clone()).unwrap_or_default(),
+        tag: job.note.as_ref().map_or_default(|note| note.tag.clone()),
         attachment: attachment.filter(|payload| !payload.encoded.0.is_empty()).map(decoded),
         ..v1::Job::default()
     };
@@ -215,7 +215,7 @@ pub(crate) fn job(job: &Job, state: &State) -> v1::Job {
         cpu_time: result.cpu_time.map(duration),
         peak_memory_bytes: result.peak_memory,
         error: result.error.clone(),
-        ..result.details.as_ref().map(decoded).unwrap_or_default()
+        ..result.details.as_ref().map_or_default(decoded)
     };
     v1::Job {
         status: status.into(),

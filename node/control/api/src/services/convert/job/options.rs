@@ -68,7 +68,7 @@ pub(super) fn note(fields: &mut Fields, tag: String, attachment: Option<&v1::Job
     let mut checker = Checker::new(fields);
     checker.data("attachment", attachment);
     note.tag = tag;
-    note.attachment = Payload::new(attachment.map(Message::encode_to_vec).unwrap_or_default(), checker.blobs);
+    note.attachment = Payload::new(attachment.map_or_default(Message::encode_to_vec), checker.blobs);
     (note != JobNote::default()).then_some(note)
 }
 

@@ -108,9 +108,8 @@ pub fn sandbox(sandbox: &Sandbox, agents: &State) -> v1::Sandbox {
         suspension: suspension(sandbox).into(),
         saved_on_machine: agents
             .saved_memory(sandbox)
-            .map(|memory| memory.machine_name().to_owned())
-            .unwrap_or_default(),
-        agent_id: sandbox.current_agent().map(ToString::to_string).unwrap_or_default(),
+            .map_or_default(|memory| memory.machine_name().to_owned()),
+        agent_id: sandbox.current_agent().map_or_default(ToString::to_string),
         generation: status.generation,
         endpoints: endpoints(sandbox, agents),
         labels: (&status.labels).into(),

@@ -23,7 +23,7 @@ pub(in crate::services::convert) fn decode(
 
 /// Encodes the requested network mode.
 pub(in crate::services::convert) fn requested_mode(network: &Network) -> i32 {
-    network.mode.map(mode).unwrap_or_default().into()
+    network.mode.map_or_default(mode).into()
 }
 
 /// Encodes the requested host ports.

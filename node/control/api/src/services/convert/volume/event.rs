@@ -61,7 +61,7 @@ fn changed_volume(mut volume: v1::Volume, event: &VolumeEvent, wire: &mut v1::Ev
         VolumeEvent::Created { size_bytes, snapshot, head, .. } => {
             volume.size_bytes = *size_bytes;
             volume.create_timestamp = wire.time;
-            volume.source_snapshot = snapshot.as_ref().map(|(_, name)| name.to_string()).unwrap_or_default();
+            volume.source_snapshot = snapshot.as_ref().map_or_default(|(_, name)| name.to_string());
             volume.last_checkpoint = head.as_ref().map(checkpoint);
         }
         VolumeEvent::Attached { generation } => {
@@ -126,5 +126,5 @@ fn changed_field(change: &CheckpointChange) -> String {
 }
 
 fn remaining_damage(change: &CheckpointChange) -> String {
-    change.damage().map(|damage| damage.reason.clone()).unwrap_or_default()
+    change.damage().map_or_default(|damage| damage.reason.clone())
 }

@@ -13,7 +13,7 @@ use sandkeeper_statemachine::{
 use uuid::Uuid;
 
 fn text(value: Option<&impl ToString>) -> String {
-    value.map(ToString::to_string).unwrap_or_default()
+    value.map_or_default(ToString::to_string)
 }
 
 /// A volume of which only the id and name are known.

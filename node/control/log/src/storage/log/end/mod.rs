@@ -199,8 +199,8 @@ fn encode(record: &EndRecord, number: u64) -> [u8; SLOT_BYTES] {
     slot[..4].copy_from_slice(&MAGIC);
     slot[4] = FORMAT_VERSION;
     let mut put = |at: usize, numbers: [u64; 2]| {
-        for (place, number) in slot[at..].chunks_exact_mut(8).zip(numbers) {
-            place.copy_from_slice(&number.to_le_bytes());
+        for (place, number) in slot[at..].as_chunks_mut::<8>().0.iter_mut().zip(numbers) {
+            *place = number.to_le_bytes();
         }
     };
     put(8, [number, 0]);

@@ -238,10 +238,10 @@ impl Journal {
             let piece = (self.length - at).min(SCAN_BYTES as u64) as usize / SECTOR * SECTOR;
             self.buffer.resize(piece, 0);
             self.file.read_exact_at(&mut self.buffer, at).map_err(failed("read", &self.path))?;
-            let is_later = |sector: &[u8]| {
+            let is_later = |sector: &[u8; SECTOR]| {
                 Header::decode(sector, self.start.salt).is_ok_and(|header| header.number > self.records)
             };
-            if let Some(sector) = self.buffer.chunks_exact(SECTOR).position(is_later) {
+            if let Some(sector) = self.buffer.as_chunks::<SECTOR>().0.iter().position(is_later) {
                 return Ok(Some(at + (sector * SECTOR) as u64));
             }
             at += piece as u64;

@@ -363,7 +363,7 @@ fn as_version_2(dir: &Path) {
     with_sled(dir, "meta", |db| drop(db.insert("format", meta_record("format", &[2])).unwrap()));
     fs::remove_file(dir.join("journal")).unwrap();
     let mut end = fs::read(dir.join("end")).unwrap();
-    for slot in end.chunks_exact_mut(512) {
+    for slot in end.as_chunks_mut::<512>().0 {
         slot[4] = 1;
         slot[5] &= !16;
         slot[64..80].fill(0);

@@ -127,7 +127,7 @@ fn fuzz_end_record() {
     fuzz!("end record", [sample], |bytes: &[u8]| {
         let _ = end::decode_file(bytes);
         let mut fixed = bytes.to_vec();
-        for slot in fixed.chunks_exact_mut(512) {
+        for slot in fixed.as_chunks_mut::<512>().0 {
             let crc = crc32fast::hash(&slot[..508]);
             slot[508..].copy_from_slice(&crc.to_le_bytes());
         }

@@ -233,9 +233,9 @@ impl Arguments<'_> {
             b'a'..=b'f' => digit - b'a' + 10,
             _ => panic!("{} is no hexadecimal digit: {:.300}", char::from(digit), self.text),
         };
-        let byte = |escaped: &[u8]| value(escaped[2]) << 4 | value(escaped[3]);
+        let byte = |escaped: &[u8; 4]| value(escaped[2]) << 4 | value(escaped[3]);
         assert_eq!(digits.len() % 4, 0, "{:.300}", self.text);
-        digits.as_bytes().chunks_exact(4).map(byte).collect()
+        digits.as_bytes().as_chunks::<4>().0.iter().map(byte).collect()
     }
 }
 
