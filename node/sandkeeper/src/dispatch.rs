@@ -160,7 +160,7 @@ fn explain_context(name: Option<String>, error: CliError) -> CliError {
     if !is_setting && cause.code() != Some(Code::Unauthenticated) {
         return error;
     }
-    output::report(&error);
+    output::print_error(&error);
     note(format!(
         "This command used context {name}. Update it with `sandkeeper login {name}`, or see `sandkeeper context list`."
     ));

@@ -70,7 +70,7 @@ fn overview(command: &Command) -> Vec<String> {
     if !aliases.is_empty() {
         blocks.push(format!("Aliases: `{}`.", aliases.join("`, `")));
     }
-    let after = command.get_after_help().map(ToString::to_string).unwrap_or_default();
+    let after = command.get_after_help().map_or_default(ToString::to_string);
     for paragraph in after.split_terminator("\n\n") {
         blocks.push(match paragraph.strip_prefix("Examples:\n  ") {
             Some(examples) => format!("Examples:\n\n```sh\n{}\n```", examples.replace("\n  ", "\n")),
@@ -79,7 +79,7 @@ fn overview(command: &Command) -> Vec<String> {
     }
     let rows = subcommands(command).map(|subcommand| {
         let anchor = full_name(subcommand).replace(' ', "-");
-        let about = subcommand.get_about().map(ToString::to_string).unwrap_or_default();
+        let about = subcommand.get_about().map_or_default(ToString::to_string);
         vec![format!("[`{}`](#{anchor})", subcommand.get_name()), sentence(&about)]
     });
     blocks.extend(table(&["Command", "Description"], rows));
@@ -90,8 +90,8 @@ fn argument_table<'a>(args: impl Iterator<Item = &'a Arg>) -> Option<String> {
     let args: Vec<_> = args.collect();
     let has_variables = args.iter().any(|arg| arg.get_env().is_some());
     let rows = args.iter().map(|arg| {
-        let short = arg.get_short().map(|short| format!("-{short}, ")).unwrap_or_default();
-        let variable = arg.get_env().map(|name| format!("`{}`", name.display())).unwrap_or_default();
+        let short = arg.get_short().map_or_default(|short| format!("-{short}, "));
+        let variable = arg.get_env().map_or_default(|name| format!("`{}`", name.display()));
         let mut row = vec![format!("`{short}{arg}`"), description(arg)];
         row.extend(has_variables.then_some(variable));
         row

@@ -10,7 +10,6 @@ use netlink_packet_core::{NLM_F_REQUEST, NetlinkHeader, NetlinkMessage, NetlinkP
 use netlink_packet_sock_diag::SockDiagMessage;
 use netlink_packet_sock_diag::constants::{AF_INET, IPPROTO_TCP};
 use netlink_packet_sock_diag::inet::{ExtensionFlags, InetRequest, SocketId, StateFlags};
-use netlink_sys::protocols::NETLINK_SOCK_DIAG;
 use netlink_sys::{Socket, SocketAddr as NetlinkAddress};
 
 /// Ten times the size of a response for one socket.
@@ -27,7 +26,7 @@ impl Sockets {
     /// # Errors
     /// If the kernel refuses it.
     pub(super) fn open() -> io::Result<Self> {
-        let mut socket = Socket::new(NETLINK_SOCK_DIAG)?;
+        let socket = Socket::new(nix::libc::NETLINK_SOCK_DIAG)?;
         socket.bind_auto()?;
         socket.connect(&NetlinkAddress::new(0, 0))?;
         Ok(Self(socket))
@@ -61,9 +60,10 @@ impl Sockets {
         let mut bytes = vec![0; message.buffer_len()];
         message.serialize(&mut bytes);
         self.0.send(&bytes, 0)?;
-        let mut answer = Vec::with_capacity(ANSWER_BYTES);
-        self.0.recv(&mut answer, 0)?;
-        let answer = NetlinkMessage::<SockDiagMessage>::deserialize(&answer).map_err(io::Error::other)?;
+        let mut answer = [0; ANSWER_BYTES];
+        let length = self.0.recv(&mut answer, 0)?;
+        let answer =
+            NetlinkMessage::<SockDiagMessage>::deserialize(&answer[..length]).map_err(io::Error::other)?;
         Ok(match answer.payload {
             NetlinkPayload::InnerMessage(SockDiagMessage::InetResponse(socket)) => {
                 Some(u64::from(socket.header.inode)).filter(|inode| *inode != 0)

@@ -71,7 +71,7 @@ impl StoreRelay {
 
     fn wire(&self, scope: &Scope) -> v1::RelayScope {
         let (checkpoint, digest) =
-            scope.checkpoint.clone().map(|found| (found.name, found.digest)).unwrap_or_default();
+            scope.checkpoint.clone().map_or_default(|found| (found.name, found.digest));
         v1::RelayScope {
             agent_id: self.agent_id.clone(),
             store_url: scope.store_url.clone(),

@@ -195,7 +195,7 @@ impl Jobs {
         let mut socket = guards.job_shim.connect_or_spawn().await.map_err(cannot_reach)?.socket;
         message::send(&mut socket, &order, task, open).await.map_err(cannot_reach)?;
         let response: io::Result<message::Received<(), Ran>> = message::read(&mut socket).await;
-        Ok(response.map(|response| response.body).unwrap_or_default())
+        Ok(response.map_or_default(|response| response.body))
     }
 
     /// Returns the digest.

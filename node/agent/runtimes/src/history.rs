@@ -106,7 +106,7 @@ impl History {
     /// Counts one round, and returns whether the sandbox is sampled in it.
     fn count_round(&self) -> bool {
         self.rounds_to_skip
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1))
+            .try_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1))
             .is_err()
     }
 

@@ -130,7 +130,7 @@ async fn forward_input(
                     next
                 }
                 Ok(()) = taken.changed(), if !held.is_empty() => continue,
-                else => return std::future::pending().await,
+                else => std::future::pending::<!>().await,
             }
         };
         if let Some(Input::Stdin(data)) = &input.input {

@@ -15,7 +15,7 @@ pub(super) async fn run(
     history: Option<&History>,
 ) -> Result<(), Failure> {
     let mut stats = runtime.stats(sandbox).await?;
-    stats.history = history.map(History::samples).unwrap_or_default();
+    stats.history = history.map_or_default(History::samples);
     up.send_result(v1::TaskResult { stats: Some(stats), ..v1::TaskResult::default() }).await;
     Ok(())
 }

@@ -188,10 +188,15 @@ pub fn warning(message: &str) {
 
 /// Prints an error to standard error and returns its exit code.
 pub fn report(error: &CliError) -> ExitCode {
+    print_error(error);
+    ExitCode::from(error.code())
+}
+
+/// Like [`report`], for a caller that chooses the exit code itself.
+pub fn print_error(error: &CliError) {
     if let Some(message) = error.message() {
         note_error(&message);
     }
-    ExitCode::from(error.code())
 }
 
 /// Like [`note`], for an error, which may quote any input.

@@ -283,7 +283,7 @@ pub async fn run(args: ImageArgs, globals: &Globals) -> Result<(), CliError> {
 }
 
 fn open(store: &StoreArgs, registries: Option<RegistryArgs>) -> Result<Images, CliError> {
-    let registries = registries.map(RegistryArgs::config).unwrap_or_default();
+    let registries = registries.map_or_default(RegistryArgs::config);
     let config = ImagesConfig { registries, pull_deadline: None, ..ImagesConfig::default() };
     if let Some(dir) = &store.data_dir {
         return Ok(Images::in_data_dir(&std::path::absolute(dir)?, config));

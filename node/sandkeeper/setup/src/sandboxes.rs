@@ -76,5 +76,5 @@ pub fn installed_settings() -> Option<AgentConfig> {
 
 fn blockages(config: &AgentConfig) -> Vec<Blockage> {
     let rules = Firewall::read().ok().filter(|_| config.network.nat);
-    rules.map(|rules| rules.blocking_egress(config.network.subnet)).unwrap_or_default()
+    rules.map_or_default(|rules| rules.blocking_egress(config.network.subnet))
 }

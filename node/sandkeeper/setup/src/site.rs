@@ -100,7 +100,7 @@ impl SiteArgs {
             site.registry_mirrors = self.registry_mirrors.join(",");
         }
         if self.agent_config.is_some() {
-            site.agent = agent.map(|agent| agent.table.clone()).unwrap_or_default();
+            site.agent = agent.map_or_default(|agent| agent.table.clone());
         }
         Ok(())
     }

@@ -48,7 +48,7 @@ pub fn requested(
 
 /// The longest summary of a built command with at most `height` lines, or else the shortest one.
 fn summary(command: &Command, height: usize) -> String {
-    let after = command.get_after_help().map(ToString::to_string).unwrap_or_default();
+    let after = command.get_after_help().map_or_default(ToString::to_string);
     let examples = after.split("\n\n").find_map(|paragraph| paragraph.strip_prefix("Examples:\n"));
     let examples = examples.unwrap_or_default();
     let is_in_examples = |arg: &Arg| {
@@ -98,7 +98,7 @@ struct Row {
 impl Page<'_> {
     fn render(self) -> String {
         let Self { command, options, shown, examples, .. } = self;
-        let about = command.get_about().map(ToString::to_string).unwrap_or_default();
+        let about = command.get_about().map_or_default(ToString::to_string);
         let usage = command.clone().render_usage().to_string();
         let usage: Vec<_> = usage.lines().map(|line| wrap(line, "Usage: ".len())).collect();
         let mut blocks = vec![wrap(&about, 0), usage.join("\n")];
@@ -128,7 +128,7 @@ impl Page<'_> {
     fn subcommands(self) -> Vec<String> {
         let described = |command: &Command| Row {
             term: command.get_name().to_owned(),
-            text: first_clause(&command.get_about().map(ToString::to_string).unwrap_or_default()).to_owned(),
+            text: first_clause(&command.get_about().map_or_default(ToString::to_string)).to_owned(),
         };
         let is_root = self.command.get_bin_name().is_none_or(|name| !name.contains(' '));
         if is_root {
@@ -166,7 +166,7 @@ fn argument(arg: &Arg) -> Row {
         None if !arg.is_positional() => format!("    {arg}"),
         _ => arg.to_string(),
     };
-    let mut text = first_clause(&arg.get_help().map(ToString::to_string).unwrap_or_default()).to_owned();
+    let mut text = first_clause(&arg.get_help().map_or_default(ToString::to_string)).to_owned();
     if arg.get_action().takes_values() && !arg.is_hide_possible_values_set() {
         let values = arg.get_possible_values();
         let values: Vec<_> =

@@ -23,7 +23,7 @@ impl Executor {
             };
             Some(Resident { spec: Arc::clone(&sandbox.order.spec), has_exited })
         });
-        let stored = self.runtime.layers().map(|layers| layers.stored()).unwrap_or_default();
+        let stored = self.runtime.layers().map_or_default(|layers| layers.stored());
         let at_rest =
             stored.into_iter().filter(|layer| self.has_no_container(&layer.sandbox_id)).map(|layer| {
                 let spec = SandboxSpec {

@@ -53,7 +53,7 @@ impl Executor {
         );
         let permit = (!is_job && !is_resume).then(|| self.tunnels.take(&claim)).transpose();
         let buffer = tunnel::input::InputBuffer::new(self.tunnel_input.clone(), claim);
-        let secrets = kind.as_mut().map(take_secrets).unwrap_or_default();
+        let secrets = kind.as_mut().map_or_default(take_secrets);
         let recorded = self.activity.as_ref().zip(self.state.table.get(&sandbox_id));
         let recorder =
             recorded.and_then(|(activity, sandbox)| activity.recorder(&sandbox.order.spec, secrets));

@@ -51,7 +51,7 @@ impl Connections {
 
     /// The dialer for all connections of this process.
     pub(crate) fn dialer(&self) -> Dialer {
-        self.credentials.clone().map(Dialer::member).unwrap_or_default()
+        self.credentials.clone().map_or_default(Dialer::member)
     }
 
     /// The roots that new connections use. `None` without TLS.

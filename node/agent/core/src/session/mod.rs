@@ -169,7 +169,7 @@ impl Sessions {
             images: runtime.images().map(|images| images.list()),
             volume_status: volumes.map(Volumes::status),
             devices,
-            refusals: runtime.networks().map(Networks::refusals).unwrap_or_default(),
+            refusals: runtime.networks().map_or_default(Networks::refusals),
             runs_tasks: runtime.guards().is_some(),
             last: AtomicU64::new(0),
             nodes: Mutex::default(),

@@ -21,7 +21,7 @@ impl Networks {
             NetworkMode::None => Some("the sandbox has no network; use --network bridge".to_owned()),
             NetworkMode::Bridge if self.hub.nat.is_none() => {
                 let pasta = is_rootless().then(pasta::check).and_then(Result::err);
-                let pasta = pasta.map(|missing| format!("; {missing}")).unwrap_or_default();
+                let pasta = pasta.map_or_default(|missing| format!("; {missing}"));
                 Some(format!(
                     "sandboxes have no egress; start the agent or `sandkeeper dev` with --network-nat{pasta}"
                 ))

@@ -74,7 +74,7 @@ impl Networks {
             address,
             gateway: plan::gateway(self.hub.subnet),
             routes: self.hub.routes(),
-            name_servers: egress.map(|nat| nat.dns.clone()).unwrap_or_default(),
+            name_servers: egress.map_or_default(|nat| nat.dns.clone()),
         }))
     }
 }

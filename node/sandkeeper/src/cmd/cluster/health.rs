@@ -76,7 +76,7 @@ impl Health {
         let has_quorum = reads.iter().any(Result::is_ok);
         let confirmed = nodes.iter().zip(reads).filter(|(_, read)| read.is_ok());
         let confirmed = confirmed.flat_map(|(node, _)| &node.result).filter(|it| !it.leader.is_empty());
-        let leader = confirmed.max_by_key(|it| it.term).map(|it| it.leader.clone()).unwrap_or_default();
+        let leader = confirmed.max_by_key(|it| it.term).map_or_default(|it| it.leader.clone());
         let mut problems = Vec::new();
         for (Status { name, result, .. }, read) in nodes.iter_mut().zip(reads) {
             let Ok(status) = result else { continue };

@@ -127,8 +127,7 @@ impl Layout {
         let volume_store =
             args.volumes.volume_store.clone().or_else(|| before.as_ref()?.volume_store.clone());
         let store = volumes::store(volume_store.as_deref(), &root)?;
-        let overcommit =
-            args.overcommit.or(before.as_ref().map(|before| before.overcommit).unwrap_or_default());
+        let overcommit = args.overcommit.or(before.as_ref().map_or_default(|before| before.overcommit));
         let now = SavedLayout { base_port, nodes: args.nodes, volume_store, secure: args.secure, overcommit };
         let has_changed = before.as_ref() != Some(&now);
         if let Some(before) =

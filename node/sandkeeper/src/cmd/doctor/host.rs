@@ -37,7 +37,7 @@ pub async fn check(
     let agent = installation.agent();
     let has_sandboxes =
         agent.map_or(!installation.exists, |it| !matches!(it.runtime, RuntimeConfig::Simulated(_)));
-    let network = agent.map(|agent| agent.network.clone()).unwrap_or_default();
+    let network = agent.map_or_default(|agent| agent.network.clone());
     let subnet = (has_sandboxes && (network.nat || agent.is_none())).then_some(network.subnet);
     let mut findings = Vec::new();
     if has_sandboxes {

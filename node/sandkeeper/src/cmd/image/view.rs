@@ -88,7 +88,7 @@ pub fn build(build: &v1::Build) -> String {
         ("sandbox id", build.sandbox_id.clone()),
         ("created", human::moment_and_age(build.create_time, unix_time::now_nanos())),
         ("duration", duration(build)),
-        ("failure", build.failure.as_ref().map(|failure| failure.message.clone()).unwrap_or_default()),
+        ("failure", build.failure.as_ref().map_or_default(|failure| failure.message.clone())),
     ])
 }
 

@@ -14,7 +14,7 @@ use super::language::read_with_headers;
 pub fn read(args: &JudgeArgs, languages: &Languages) -> Result<Problem> {
     let checking = &args.checking;
     let directory = args.tests.clone().unwrap_or_default();
-    let style = checking.checker_style.map(v1::CheckerStyle::from).unwrap_or_default().into();
+    let style = checking.checker_style.map_or_default(v1::CheckerStyle::from).into();
     let jury = |path: &PathBuf| {
         let program = v1::JobProgram { style, ..Default::default() };
         read_with_headers(path, languages).map(|source| Jury { source, program })
@@ -31,7 +31,7 @@ pub fn read(args: &JudgeArgs, languages: &Languages) -> Result<Problem> {
     };
     let mut tests: Vec<_> = layout::find(&directory, !has_jury)?.into_iter().map(test).collect();
     let task = v1::JobTask {
-        comparison: checking.comparison.map(v1::Comparison::from).unwrap_or_default().into(),
+        comparison: checking.comparison.map_or_default(v1::Comparison::from).into(),
         tolerance: checking.tolerance,
         ignore_case: checking.ignore_case,
         input_file: checking.input_file.clone().unwrap_or_default(),
@@ -58,7 +58,7 @@ fn assign_groups(scoring: &Scores, tests: &mut [Test]) -> Result<Vec<v1::CaseGro
     let group = |(name, points): &(String, f64)| {
         let is_used = tests.iter().any(|test| test.case.group == *name);
         ensure!(is_used, "--group {name} has no test; their names look like {}", tests[0].name);
-        let scoring = scoring.group_scoring.map(v1::GroupScoring::from).unwrap_or_default().into();
+        let scoring = scoring.group_scoring.map_or_default(v1::GroupScoring::from).into();
         Ok(v1::CaseGroup { name: name.clone(), scoring, points: Some(*points), ..Default::default() })
     };
     scoring.group.iter().map(group).collect()

@@ -92,5 +92,5 @@ fn detail(result: &v1::JobResult, tests: &[String]) -> String {
     }
     let mut cases = tests.iter().zip(&result.cases);
     let first = cases.find(|(_, case)| !matches!(case.status(), CaseStatus::Accepted | CaseStatus::Skipped));
-    first.map(|(name, case)| format!("{name}: {}", view::detail(case))).unwrap_or_default()
+    first.map_or_default(|(name, case)| format!("{name}: {}", view::detail(case)))
 }

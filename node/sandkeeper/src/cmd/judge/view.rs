@@ -88,14 +88,14 @@ fn print_table(result: &v1::JobResult, tests: &[String], verdict: &str) -> Resul
         return Ok(());
     }
     let rows = judged.iter().map(|&(name, case)| {
-        let memory = case.peak_memory_bytes.map(human::bytes).unwrap_or_default();
+        let memory = case.peak_memory_bytes.map_or_default(human::bytes);
         vec![
             name.clone(),
             word(case.status()),
             seconds(case.cpu_time),
             seconds(case.wall_time),
             memory,
-            case.score.map(decimal).unwrap_or_default(),
+            case.score.map_or_default(decimal),
             detail(case),
         ]
     });
@@ -115,7 +115,7 @@ fn print_table(result: &v1::JobResult, tests: &[String], verdict: &str) -> Resul
         count => format!(", {count} skipped"),
     };
     let score = Some(score(result.summary)).filter(|score| !score.is_empty());
-    let score = score.map(|score| format!(", score {score}")).unwrap_or_default();
+    let score = score.map_or_default(|score| format!(", score {score}"));
     output::text(&format!(
         "\n{verdict}: {} of {} passed{skipped}{score}",
         judged.len() - failed.len(),
@@ -137,7 +137,7 @@ fn word(status: CaseStatus) -> String {
 
 pub fn seconds(time: Option<prost_types::Duration>) -> String {
     let time = time.and_then(|time| Duration::try_from(time).ok());
-    time.map(|time| format!("{:.3}s", time.as_secs_f64())).unwrap_or_default()
+    time.map_or_default(|time| format!("{:.3}s", time.as_secs_f64()))
 }
 
 pub fn detail(case: &v1::CaseResult) -> String {

@@ -107,8 +107,7 @@ fn rules(quota: &v1::Quota) -> Option<[Vec<String>; 2]> {
     }
     let max = rules.max.unwrap_or_default();
     let action = if rules.stop_on_expiry() { " (stop)" } else { "" };
-    let builds =
-        rules.max_build_disk_bytes.map(|max| format!(" (builds {})", human::bytes(max))).unwrap_or_default();
+    let builds = rules.max_build_disk_bytes.map_or_default(|max| format!(" (builds {})", human::bytes(max)));
     let row = |title: &str, amounts: v1::SandboxAmounts| {
         vec![
             name(quota),

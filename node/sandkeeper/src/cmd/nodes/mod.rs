@@ -70,7 +70,7 @@ async fn call_node<T: Attributed>(
     let mut responder = String::new();
     for _ in 0..BALANCER_TRIES {
         let response = call(&node.client).await.map_err(|error| NodeError(reason(&error)))?;
-        responder = response.header().map(|header| header.node.clone()).unwrap_or_default();
+        responder = response.header().map_or_default(|header| header.node.clone());
         if responder == node.name() {
             return Ok(response);
         }

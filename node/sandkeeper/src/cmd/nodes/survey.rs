@@ -127,7 +127,7 @@ impl Survey {
             };
             self.problems.push(Problem::for_node(*kind, name, message));
         }
-        let why = problem.map(|(_, why)| why).unwrap_or_default();
+        let why = problem.map_or_default(|(_, why)| why);
         let (server, result) = reached.unwrap_or_else(|| (address.clone(), Err(NodeError(why))));
         self.nodes.push(NodeResponse { server, name: name.clone(), result });
     }

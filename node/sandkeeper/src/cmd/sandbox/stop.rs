@@ -166,7 +166,7 @@ async fn until_checkpointed(
     StopArgs { selection, strict, .. }: &StopArgs,
     context: &Context,
 ) -> Result<(), CliError> {
-    let name = ended.sandbox.as_ref().map(|sandbox| sandbox.name.clone()).unwrap_or_default();
+    let name = ended.sandbox.as_ref().map_or_default(|sandbox| sandbox.name.clone());
     let since = ended.header.as_ref().map_or(0, |header| header.revision);
     let what = format!("waiting until {name} is stopped");
     let sandbox = with_progress(&what, until_stopped(ended, selection, context)).await?;

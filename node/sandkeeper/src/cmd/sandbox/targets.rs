@@ -54,7 +54,7 @@ impl Targets {
                 Err(error @ CliError::Client(ClientError::Unreachable(_))) => return Err(error),
                 Err(error) if changed.only_one => return Err(error),
                 Err(error) => {
-                    output::report(&error);
+                    output::print_error(&error);
                     changed.failed = true;
                 }
             }

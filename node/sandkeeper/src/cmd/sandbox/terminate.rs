@@ -70,7 +70,7 @@ impl Selection {
         if let Some(wait) = wait {
             for response in &mut changed.responses {
                 if let Err(error) = wait(response).await {
-                    output::report(&error);
+                    output::print_error(&error);
                     changed.failed = true;
                 }
             }

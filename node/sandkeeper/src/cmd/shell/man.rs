@@ -47,7 +47,7 @@ fn page(command: &Command, name: &str, parent: Option<&str>) -> io::Result<Vec<u
         .manual("Sandkeeper Manual")
         .render(&mut page)?;
 
-    let after = command.get_after_help().map(ToString::to_string).unwrap_or_default();
+    let after = command.get_after_help().map_or_default(ToString::to_string);
     let (examples, notes): (Vec<_>, Vec<_>) =
         after.split_terminator("\n\n").partition(|paragraph| paragraph.starts_with("Examples:\n"));
     let mut roff = Roff::new();

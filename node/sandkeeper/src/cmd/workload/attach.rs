@@ -93,7 +93,7 @@ pub async fn follow(
         Err(_) if begun.phase() == Phase::Failed && begun.exit_code.is_none() => (true, EXIT_REPORT_TIMEOUT),
         // The stream could not be resumed in time. The sandbox may still be running.
         Err(error @ CliError::Client(_)) => {
-            output::report(&error);
+            output::print_error(&error);
             note(format!(
                 "lost the output stream of {name}; waiting for it to exit. Run `sandkeeper logs` to see its output meanwhile"
             ));

@@ -35,7 +35,7 @@ pub fn exit_with(end: Result<i32, CliError>) -> Result<(), CliError> {
         // The process may not have finished.
         Err(CliError::PipeClosed) => BROKEN_PIPE,
         Err(error) => {
-            output::report(&error);
+            output::print_error(&error);
             own_code(&error)
         }
     };

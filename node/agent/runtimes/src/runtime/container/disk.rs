@@ -145,7 +145,7 @@ fn read_image(path: &Path) -> io::Result<Option<String>> {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
         Err(error) => return Err(error),
     }
-    let image = read_record::<ImageRecord>(path)?.map(|record| record.image).unwrap_or_default();
+    let image = read_record::<ImageRecord>(path)?.map_or_default(|record| record.image);
     if ImageName::parse(&image).is_ok_and(|name| name.digest().is_some()) {
         return Ok(Some(image));
     }

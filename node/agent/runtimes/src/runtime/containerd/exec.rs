@@ -116,7 +116,7 @@ async fn launch(
     let request = ExecProcessRequest {
         container_id: running.id.clone(),
         exec_id: running.exec_id.clone(),
-        stdin: fifos.stdin.as_ref().map(|_| fifos.path("stdin")).unwrap_or_default(),
+        stdin: fifos.stdin.as_ref().map_or_default(|_| fifos.path("stdin")),
         stdout: fifos.path("stdout"),
         stderr: if terminal { String::new() } else { fifos.path("stderr") },
         terminal,

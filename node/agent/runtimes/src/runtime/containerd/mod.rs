@@ -316,7 +316,7 @@ impl Lifecycle for ContainerdRuntime {
             return Ok(());
         }
         // containerd removes a label whose value is empty.
-        let label = expires_at.map(|at| record::in_unix_nanos(at).to_string()).unwrap_or_default();
+        let label = expires_at.map_or_default(|at| record::in_unix_nanos(at).to_string());
         self.shared.label(sandbox_id, HashMap::from([(EXPIRES.to_owned(), label)])).await?;
         self.shared.labelled().insert(sandbox_id.to_owned(), expires_at);
         Ok(())

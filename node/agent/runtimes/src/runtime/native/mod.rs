@@ -99,7 +99,7 @@ impl Resources for NativeRuntime {
     }
 
     fn host_dirs(&self) -> Vec<HostDir> {
-        self.containers.as_ref().map(|containers| containers.host_dirs()).unwrap_or_default()
+        self.containers.as_ref().map_or_default(|containers| containers.host_dirs())
     }
 
     fn devices(&self) -> Option<watch::Receiver<OfferedDevices>> {

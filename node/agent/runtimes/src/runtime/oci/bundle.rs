@@ -53,7 +53,7 @@ pub(super) fn adapt(spec: &mut Value, setup: &Setup<'_>) {
         linux.remove("resources");
         linux.remove("cgroupsPath");
     }
-    let mounts = spec["mounts"].as_array_mut().map(std::mem::take).unwrap_or_default();
+    let mounts = spec["mounts"].as_array_mut().map_or_default(std::mem::take);
     let replace = |mount: Value| match (mount["type"].as_str(), &container.sysfs) {
         (Some("sysfs"), Some(sysfs)) => vec![bind(sysfs, Path::new("/sys"))],
         (Some("cgroup"), _) if flavor == Flavor::Crun || groups.is_empty() => {

@@ -162,7 +162,7 @@ impl Containers {
         {
             tracing::warn!(%error, "cannot remove the image of an earlier commit");
         }
-        let digest = packed.blobs.last().map(|(manifest, _)| manifest.digest.clone()).unwrap_or_default();
+        let digest = packed.blobs.last().map_or_default(|(manifest, _)| manifest.digest.clone());
         let saved = blocking(move || {
             // The closure must own all of it, so that the turn lasts until the history is stored.
             let packed = packed;

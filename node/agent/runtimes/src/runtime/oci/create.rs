@@ -213,7 +213,7 @@ impl Containers {
             && !sandbox.nesting()
             && program.flavor != Flavor::Runsc;
         let mut container = ContainerSpec {
-            other_groups: runc_group.map(|own| cgroup::in_every_hierarchy(&own.join(id))).unwrap_or_default(),
+            other_groups: runc_group.map_or_default(|own| cgroup::in_every_hierarchy(&own.join(id))),
             program,
             overlay: Overlay {
                 one_device: sandbox.saves_memory(),

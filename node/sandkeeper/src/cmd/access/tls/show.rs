@@ -33,7 +33,7 @@ impl Certificate {
         let time = |time| humantime::format_rfc3339_seconds(time).to_string();
         Self {
             file: file.display().to_string(),
-            identity: info.identity.map(|identity| identity.path()).unwrap_or_default(),
+            identity: info.identity.map_or_default(|identity| identity.path()),
             cluster: info.cluster.unwrap_or_default(),
             subject: info.subject,
             issuer: info.issuer,

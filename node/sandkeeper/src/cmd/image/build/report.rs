@@ -100,7 +100,7 @@ impl Report {
     /// Shows the progress until the future is dropped.
     pub async fn refresh(&self) -> ! {
         if self.detail != Detail::Progress {
-            return std::future::pending().await;
+            std::future::pending::<!>().await;
         }
         loop {
             sleep(BAR_EVERY).await;

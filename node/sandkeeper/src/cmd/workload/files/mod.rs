@@ -60,7 +60,7 @@ pub async fn run(FilesArgs { command, user }: FilesArgs, context: &Context) -> R
             let response = client.stat_file(v1::StatFileRequest { file: file(target), follow_links }).await?;
             context
                 .output
-                .response(&response, |response| response.file.as_ref().map(view::details).unwrap_or_default())
+                .response(&response, |response| response.file.as_ref().map_or_default(view::details))
         }
         FilesCommand::List { target, depth, recursive } => {
             let depth = if recursive { u32::MAX } else { depth };

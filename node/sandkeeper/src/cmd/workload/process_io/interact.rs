@@ -53,7 +53,7 @@ pub fn allocate_terminal(command: &mut v1::ExecCommand, fallback: Option<v1::Ter
 /// Says what an unreachable cluster means for a running command.
 pub fn explain_lost_connection(error: CliError) -> CliError {
     let CliError::Client(ClientError::Unreachable(failures)) = error else { return error };
-    let why = failures.first().map(ToString::to_string).unwrap_or_default();
+    let why = failures.first().map_or_default(ToString::to_string);
     anyhow::anyhow!("lost the connection to the command, which terminates it: {why}").into()
 }
 

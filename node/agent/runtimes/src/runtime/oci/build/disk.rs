@@ -61,7 +61,7 @@ impl BuildDisk {
         let began = Instant::now();
         let directories = self.directories();
         let holders = self.group.as_ref().zip(directories.first().and_then(|first| first.parent()));
-        let unlinked = holders.map(|(group, disk)| Footprint::unlinked(group, disk)).unwrap_or_default();
+        let unlinked = holders.map_or_default(|(group, disk)| Footprint::unlinked(group, disk));
         let used = Footprint::below(directories, Footprint::TIME_LIMIT).plus(unlinked);
         if used.bytes > self.max_bytes || used.inodes > self.limit().inodes {
             let reason = format!(

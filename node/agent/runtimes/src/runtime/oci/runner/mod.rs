@@ -93,7 +93,7 @@ impl Containers {
         // If the supervisor is process 1, the workload's variables and user are in its encoded configuration.
         let (mut envs, mut ids) = if container.reports_start {
             let config = supervisor::decode(variables().map(|(name, value)| (name.into(), value.into())))?;
-            (config.envs, config.user.map(|user| format!("{}:{}", user.uid, user.gid)).unwrap_or_default())
+            (config.envs, config.user.map_or_default(|user| format!("{}:{}", user.uid, user.gid)))
         } else {
             let envs = variables().map(|(name, value)| (name.to_owned(), value.to_owned())).collect();
             (envs, format!("{}:{}", process.user().uid(), process.user().gid()))
