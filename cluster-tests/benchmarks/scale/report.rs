@@ -109,7 +109,7 @@ impl EventRow {
 
 impl CostRow {
     pub fn figures(&self) -> String {
-        let size = self.bytes.map(|bytes| format!(", {} KiB", bytes.div_ceil(1 << 10))).unwrap_or_default();
+        let size = self.bytes.map_or_default(|bytes| format!(", {} KiB", bytes.div_ceil(1 << 10)));
         format!("{:.1} ms{size}", self.millis)
     }
 }

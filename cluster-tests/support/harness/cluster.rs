@@ -340,7 +340,7 @@ impl Cluster {
             if found == phase {
                 Ok(sandbox.unwrap_or_default())
             } else {
-                let why = sandbox.map(|sandbox| sandbox.reason).unwrap_or_default();
+                let why = sandbox.map_or_default(|sandbox| sandbox.reason);
                 Err(format!("it is {} {why}", found.as_str_name()))
             }
         })

@@ -177,8 +177,8 @@ impl Refused {
             what: what.to_owned(),
             code: status.code(),
             message: status.message().to_owned(),
-            reason: info.map(|info| info.reason.clone()).unwrap_or_default(),
-            metadata: info.map(|info| info.metadata.clone()).unwrap_or_default(),
+            reason: info.map_or_default(|info| info.reason.clone()),
+            metadata: info.map_or_default(|info| info.metadata.clone()),
             fields,
             retry: details.retry_info().is_some(),
         }

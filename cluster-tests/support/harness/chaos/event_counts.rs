@@ -54,7 +54,7 @@ impl EventCounts {
     /// The counts, by names such as `sandbox_lost` and `sandbox_terminating (expired)`.
     pub fn by_name(&self) -> BTreeMap<String, u64> {
         let named = self.counts.iter().map(|((kind, cause), count)| {
-            let cause = cause.map(|cause| format!(" ({cause})")).unwrap_or_default();
+            let cause = cause.map_or_default(|cause| format!(" ({cause})"));
             (format!("{}{cause}", name_of(*kind)), *count)
         });
         named.collect()

@@ -402,13 +402,7 @@ impl Injector<'_> {
     /// The node's role according to a linearizable read: `Unspecified` if it is no member, and `None` if the read fails.
     async fn role(&self, node: &Node) -> Option<v1::MemberRole> {
         let members = self.members().await?;
-        Some(
-            members
-                .iter()
-                .find(|member| member.name == node.machine.name)
-                .map(v1::Member::role)
-                .unwrap_or_default(),
-        )
+        Some(members.iter().find(|member| member.name == node.machine.name).map_or_default(v1::Member::role))
     }
 
     async fn until_member(&self, node: &Node) -> anyhow::Result<()> {

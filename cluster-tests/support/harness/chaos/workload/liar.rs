@@ -76,7 +76,7 @@ pub(super) async fn play(
         let (liar, stage) = (Arc::clone(&liar), stage.clone());
         sessions.spawn(async move {
             let mut rng = StdRng::seed_from_u64(seed.wrapping_add(node as u64));
-            for number in 1.. {
+            for number in 1..=u64::MAX {
                 Session::run(&liar, &api, number, &mut rng, &stage).await;
                 sleep(PAUSE).await;
             }

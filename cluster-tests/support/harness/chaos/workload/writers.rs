@@ -56,7 +56,7 @@ impl Writer {
             return self.create().await;
         };
         let mount = chosen.volumes.choose(&mut self.caller.rng);
-        let volume = mount.map(|mount| mount.volume.clone()).unwrap_or_default();
+        let volume = mount.map_or_default(|mount| mount.volume.clone());
         let can_fork = chosen.volumes.iter().all(|mount| mount.kind() == v1::VolumeKind::Home);
         match self.caller.rng.random_range(0..100) {
             0..22 => self.stop_and_start(&chosen, &volume).await,
