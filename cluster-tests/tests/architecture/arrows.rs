@@ -195,7 +195,7 @@ const PARTS: [(&str, &[&str]); 2] = [
 
 /// Each test crate, and the product crates that it may depend on. The cluster tests see the product only from outside.
 /// They use the state machine's types to forge a forwarded command.
-const TEST_ARROWS: [(&str, &[&str]); 11] = [
+const TEST_ARROWS: [(&str, &[&str]); 12] = [
     (
         "cluster-tests",
         &[
@@ -221,6 +221,7 @@ const TEST_ARROWS: [(&str, &[&str]); 11] = [
     ),
     ("test-containerd", &[]),
     ("test-disks", &[]),
+    ("test-examples", &[]),
     ("test-features", &[]),
     ("test-fuzz", &[]),
     ("test-interpose", &[]),

@@ -374,8 +374,5 @@ pub fn process(data_dir: &Path, servers: &[SocketAddr]) -> AgentConfig {
 
 /// The shim that cargo built beside these tests.
 fn shim() -> PathBuf {
-    let tests = std::env::current_exe().unwrap();
-    let path = tests.parent().unwrap().with_file_name("examples").join("agent-shim");
-    assert!(path.exists(), "{} is missing: run the tests through cargo, which builds it", path.display());
-    path
+    test_examples::program("agent-shim")
 }

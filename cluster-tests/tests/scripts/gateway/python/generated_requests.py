@@ -89,7 +89,7 @@ def harmless_target():
 
 @pytest.fixture(autouse=True)
 def objects(harmless_target):
-    """Creates what an earlier operation may have deleted, and removes a policy or quota that it may have set."""
+    """Creates what an earlier operation may have deleted, and removes any policy or quota that it set."""
     for path in ("/v1/egress/policy", "/v1/quota", "/v1/quota?default=true"):
         session.delete(URL + path, headers=AUTHORIZATION, timeout=60)
     for path, body in OBJECTS.items():

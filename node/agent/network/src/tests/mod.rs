@@ -94,10 +94,7 @@ fn wanted(id: &str, host_ports: &[u16]) -> SandboxSpec {
 
 /// The example program that cargo built, which includes the forwarder.
 fn program() -> PathBuf {
-    let tests = std::env::current_exe().unwrap();
-    let path = tests.parent().unwrap().with_file_name("examples").join("network-shim");
-    assert!(path.exists(), "{} is missing: run the tests through cargo, which builds it", path.display());
-    path
+    test_examples::program("network-shim")
 }
 
 async fn in_namespace<T: Send + 'static>(

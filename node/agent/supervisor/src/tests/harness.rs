@@ -58,9 +58,7 @@ impl Supervisor {
         let mut config = Config { working_dir: dir.path().into(), ..Config::default() };
         config.envs.insert("PATH".into(), "/usr/bin:/bin".into());
         configure(&mut config);
-        let program =
-            std::env::current_exe().unwrap().parent().unwrap().with_file_name("examples/supervisor");
-        assert!(program.exists(), "run `cargo build -p sandkeeper-supervisor --example supervisor` first");
+        let program = test_examples::program("supervisor");
         let mut command = Command::new("env");
         command
             .args(wrapper)

@@ -75,8 +75,7 @@ pub const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The guard that cargo built beside these tests.
 pub fn guard_program() -> PathBuf {
-    let tests = std::env::current_exe().unwrap();
-    tests.parent().unwrap().with_file_name("examples").join("shim")
+    test_examples::program("shim")
 }
 
 impl<E: Engine> Agent<E> {

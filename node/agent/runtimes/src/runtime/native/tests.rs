@@ -36,10 +36,7 @@ const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The shim that cargo built beside these tests.
 fn shim() -> PathBuf {
-    let tests = std::env::current_exe().unwrap();
-    let path = tests.parent().unwrap().with_file_name("examples").join("shim");
-    assert!(path.exists(), "{} is missing: run the tests through cargo, which builds it", path.display());
-    path
+    test_examples::program("shim")
 }
 
 struct Agent {

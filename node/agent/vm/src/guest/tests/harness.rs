@@ -30,9 +30,7 @@ pub(crate) fn run(command: &mut Command) {
 
 /// The program of the guest and the runner.
 pub(crate) fn example() -> PathBuf {
-    let program = std::env::current_exe().unwrap().parent().unwrap().with_file_name("examples/vm");
-    assert!(program.exists(), "run `cargo build -p sandkeeper-vm --example vm` first");
-    program
+    test_examples::program("vm")
 }
 
 impl Disks {
