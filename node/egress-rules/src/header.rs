@@ -227,7 +227,7 @@ mod tests {
             let Ok(rule) = text.parse::<HeaderRule>() else { return false };
             assert_eq!(rule.to_string().parse().as_ref(), Ok(&rule));
             assert_eq!(rule.expand(|name| Ok::<_, ()>(format!("${{secret:{name}}}"))).unwrap(), rule.value);
-            hyper::header::HeaderValue::from_str(&rule.value).unwrap();
+            hyper::header::HeaderValue::from_bytes(rule.value.as_bytes()).unwrap();
             true
         });
     }

@@ -82,7 +82,7 @@ async fn configure(
     routes: &[Ipv4Net],
 ) -> Result<(), Error> {
     ignore_existing(kernel.address().add_ip(inside, address.into(), 32).execute().await)?;
-    let to = RouteMessageBuilder::<Ipv4Addr>::new().output_interface(inside);
+    let to = RouteMessageBuilder::<Ipv4Addr>::new_static().output_interface(inside);
     let near = to.clone().destination_prefix(gateway, 32).scope(RouteScope::Link).build();
     ignore_existing(kernel.route().add(near).execute().await)?;
     for network in routes {
@@ -102,7 +102,7 @@ pub(super) fn create_uplink(network: &File, outside: &str, host_address: Ipv4Add
             }
             inside => inside?,
         };
-        let to = RouteMessageBuilder::<Ipv4Addr>::new().output_interface(inside);
+        let to = RouteMessageBuilder::<Ipv4Addr>::new_static().output_interface(inside);
         let near = to.clone().destination_prefix(host_address, 32).scope(RouteScope::Link).build();
         kernel.route().replace(near).execute().await?;
         kernel.route().replace(to.gateway(host_address).build()).execute().await
@@ -120,7 +120,7 @@ pub(super) fn route_back(
         up(&kernel, uplink).await?;
         let link = index(uplink)?;
         ignore_existing(kernel.address().add_ip(link, host_address.into(), 32).execute().await)?;
-        let to = RouteMessageBuilder::<Ipv4Addr>::new().output_interface(link);
+        let to = RouteMessageBuilder::<Ipv4Addr>::new_static().output_interface(link);
         let back = to.destination_prefix(subnet.network(), subnet.prefix_len()).gateway(gateway).onlink();
         kernel.route().replace(back.build()).execute().await
     })

@@ -91,7 +91,7 @@ pub(super) fn for_application(head: &mut Parts, origin: &Origin, is_websocket: b
         (FORWARDED_PROTO, scheme(origin.https)),
     ];
     for (name, value) in set {
-        if let Ok(value) = HeaderValue::from_str(value)
+        if let Ok(value) = HeaderValue::from_bytes(value.as_bytes())
             && !value.is_empty()
         {
             headers.insert(name, value);

@@ -2,8 +2,9 @@
 
 mod connections;
 mod monitor;
-mod request_body;
 mod request_head;
+#[cfg(test)]
+mod reset_tests;
 mod router;
 mod socket;
 mod unread_body;
@@ -219,7 +220,7 @@ async fn respond(
     let remote = connection.remote;
     let method = request.method().clone();
     let path: String = request.uri().path().chars().take(LOGGED_PATH_CHARS).collect();
-    let mut request = request_body::checked(request);
+    let mut request = request.map(axum::body::Body::new);
     request.extensions_mut().insert(ConnectInfo::<SocketAddr>(remote));
     let response = match refusal.or_else(|| request_head::check(&request)) {
         // hyper removes the header in HTTP/2.

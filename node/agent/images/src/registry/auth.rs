@@ -133,7 +133,7 @@ fn basic(login: &Login) -> Option<HeaderValue> {
 }
 
 fn secret_header(text: &str) -> Option<HeaderValue> {
-    let mut header = HeaderValue::from_str(text).ok()?;
+    let mut header = HeaderValue::from_bytes(text.as_bytes()).ok()?;
     header.set_sensitive(true);
     Some(header)
 }

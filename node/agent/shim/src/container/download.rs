@@ -42,7 +42,7 @@ async fn download() -> Result<(), Box<dyn Error>> {
     }
     let mut request = client.build()?.get(std::env::var(URL)?);
     if let Ok(value) = std::env::var(AUTHORIZATION) {
-        request = request.header(reqwest::header::AUTHORIZATION, value);
+        request = request.header(reqwest::header::AUTHORIZATION, value.into_bytes());
     }
     // A URL may contain a password or a signature.
     let mut response = request.send().await.map_err(reqwest::Error::without_url)?;

@@ -55,7 +55,7 @@ async fn replace(kernel: &Handle, index: u32, network: &Network) -> Result<(), E
     }
     kernel.link().set(link().address(network.mac.to_vec()).up().build()).execute().await?;
     kernel.address().add_ip(index, network.address.into(), 32).execute().await?;
-    let route = RouteMessageBuilder::<Ipv4Addr>::new().output_interface(index);
+    let route = RouteMessageBuilder::<Ipv4Addr>::new_static().output_interface(index);
     let gateway = route.clone().destination_prefix(network.gateway, 32).scope(RouteScope::Link);
     kernel.route().add(gateway.build()).execute().await?;
     for to in network.routes.iter().filter(|to| **to != network.gateway.into()) {

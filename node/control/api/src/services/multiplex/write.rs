@@ -65,7 +65,7 @@ fn request(write: v1::MultiplexedWrite) -> Result<Request<Body>, Status> {
         || rejected(invalid("metadata", "must have only valid HTTP header names and values"));
     for (key, value) in write.metadata {
         let key = HeaderName::try_from(key).map_err(|_| invalid_metadata())?;
-        let value = HeaderValue::try_from(value).map_err(|_| invalid_metadata())?;
+        let value = HeaderValue::try_from(value.into_bytes()).map_err(|_| invalid_metadata())?;
         request.headers_mut().append(key, value);
     }
     Ok(request)
