@@ -10,7 +10,7 @@ group() {
     find "$top" -type d -name "$(field sandbox_id get "${@:2}")" | grep .
 }
 
-# reserves MILLIS MIB SANDBOX
+# reserves MILLIS MIB SANDBOX. The CPUs of a sandbox that reserves its whole limit count twice.
 reserves() {
     if [[ -d /sys/fs/cgroup/cpu ]]; then
         prints $(($1 * 1024 / 1000)) cat "$(group cpu "${@:3}")/cpu.shares"
@@ -50,7 +50,7 @@ weights_follow_reservations() {
     sk quota set -n default --cpu-overcommit 20 --memory-overcommit 4
     create full -n full --cpu 500m --memory 32MiB --grace 0s
     create resized --cpu 1 --memory 64MiB --grace 0s
-    reserves 500 32 full -n full
+    reserves 1000 32 full -n full
     reserves 50 16 resized
     sk quota set -n default --cpu-overcommit 5
     reserves 50 16 resized
@@ -61,19 +61,19 @@ weights_follow_reservations() {
     sk template share weighed
     eventually prints 1 query .template.pool.ready template get weighed
     [[ $(sk create claimed -n full --template default/weighed 2>&1) == *'claimed a warm instance'* ]]
-    eventually reserves 400 32 claimed -n full
+    eventually reserves 800 32 claimed -n full
     sk template delete weighed
 }
 
 weights_are_kept() {
     eventually inside resized true
-    reserves 500 32 full -n full
-    reserves 400 32 claimed -n full
+    reserves 1000 32 full -n full
+    reserves 800 32 claimed -n full
     reserves 200 32 resized
     prints 100000 cpu_limit resized
     sk quota delete -n default
     sk update resized --cpu 300m --memory 64MiB
-    eventually reserves 300 64 resized
+    eventually reserves 600 64 resized
     terminate resized
     sk terminate -n full full claimed --wait
 }

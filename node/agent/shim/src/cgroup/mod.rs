@@ -525,7 +525,7 @@ mod tests {
         let groups = Hierarchy::V2(PathBuf::from("/c")).groups(&spec(1_500, 0), 7);
         assert_eq!(groups.len(), 1);
         let settings: Vec<_> = groups[0].settings.iter().map(|(k, v)| format!("{k}={v}")).collect();
-        assert_eq!(settings, ["pids.max=7", "cpu.weight=150", "cpu.max=150000 100000"]);
+        assert_eq!(settings, ["pids.max=7", "cpu.weight=300", "cpu.max=150000 100000"]);
         assert_eq!(groups[0].path, Path::new("/c/a"));
     }
 
