@@ -46,7 +46,9 @@ stage_program() {
     local binary=$1
     need strip binutils
     if [[ -z $binary ]]; then
-        cargo build --profile dist --locked --manifest-path "$root/node/sandkeeper/Cargo.toml" --target-dir "$target"
+        # Cargo looks for its configuration only above the working directory.
+        cargo build --config "$root/.cargo/config.toml" --profile dist --locked \
+            --manifest-path "$root/node/sandkeeper/Cargo.toml" --target-dir "$target"
         binary=$target/dist/sandkeeper
     fi
     [[ -f $binary && -x $binary ]] || fail "$binary is not a program"
