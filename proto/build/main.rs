@@ -79,6 +79,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     let descriptors = annotations::remove_definitions(compiler.file_descriptor_set());
     // tonic-prost-build ignores `file_descriptor_set_path` when it is given compiled descriptors.
     fs::write(out.join("descriptors.bin"), descriptors.encode_to_vec())?;
+    fs::write(out.join("messages.bin"), messages_only(descriptors.clone()).encode_to_vec())?;
     let mut config = tonic_prost_build::Config::new();
     config.enable_type_names();
     for message in HASHABLE {
@@ -136,6 +137,16 @@ fn main() -> Result<(), Box<dyn Error>> {
         fs::write(&file, servers::share_unary_handler(&fs::read_to_string(&file)?)?)?;
     }
     Ok(())
+}
+
+/// Removes what formatting a public message does not need. Comments alone are three quarters of the bytes.
+fn messages_only(mut descriptors: FileDescriptorSet) -> FileDescriptorSet {
+    descriptors.file.retain(|file| file.package() != "sandkeeper.internal.v1");
+    for file in &mut descriptors.file {
+        file.source_code_info = None;
+        file.service.clear();
+    }
+    descriptors
 }
 
 /// Generates `EventService` with a `WatchEventsResponse` whose events are bytes. It reuses all other types.

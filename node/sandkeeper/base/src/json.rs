@@ -9,10 +9,10 @@ use std::sync::LazyLock;
 use anyhow::Context;
 use prost::Name;
 use prost_reflect::{DescriptorPool, DynamicMessage, MessageDescriptor, SerializeOptions};
-use sandkeeper_proto::descriptor_pool;
+use sandkeeper_proto::message_pool;
 use serde::{Serialize, Serializer};
 
-static POOL: LazyLock<DescriptorPool> = LazyLock::new(descriptor_pool);
+static POOL: LazyLock<DescriptorPool> = LazyLock::new(message_pool);
 
 /// The descriptor of the message with this full name.
 pub fn descriptor(name: &str) -> anyhow::Result<MessageDescriptor> {
@@ -41,6 +41,10 @@ impl Serialize for Shown {
 
 /// The fields of a message that are set, as `NAME=JSON`, one a line.
 pub fn set_fields<M: Name>(message: &M) -> String {
+    // Most messages have no field set, and the pool takes longer to decode than the rest of `get`.
+    if message.encoded_len() == 0 {
+        return String::new();
+    }
     let options = SerializeOptions::new().use_proto_field_name(true).stringify_64_bit_integers(false);
     let json = Shown::new(message).ok();
     let json =
