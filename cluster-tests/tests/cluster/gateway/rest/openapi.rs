@@ -9,14 +9,16 @@ use sandkeeper_client::v1::Role;
 use super::super::harness::{Containers, Gateways, IMAGE, Scripts};
 use super::simulated;
 
+/// A long run sends thousands of requests, one at a time. It needs minutes of one CPU, which it shares with other tests.
+const TIME_LIMIT: Duration = Duration::from_mins(30);
+
 async fn against_simulated_agents(form: &str) {
     let cluster = simulated(1, 4096).await;
     let gateways = Gateways::start(&cluster, 1).await;
     let token = cluster.create_token("operator", Role::Operator, "").await;
     let scripts =
         Scripts::new(&cluster, &gateways).env("E2B_API_KEY", token).env("SANDKEEPER_TEST_FORM", form);
-    // The long form needs about four minutes of one CPU, which it shares with other tests.
-    scripts.within(Duration::from_mins(20)).pytest(&["generated_requests.py"]).await;
+    scripts.within(TIME_LIMIT).pytest(&["generated_requests.py"]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -39,5 +41,5 @@ async fn generated_commands_and_files() {
     containers.cluster.cli(&format!("create web --image {IMAGE} {limits} -- exec sleep 86400")).await;
     let scripts =
         Scripts::new(&containers.cluster, &containers.gateways).env("SANDKEEPER_TEST_FORM", "container");
-    scripts.pytest(&["generated_requests.py"]).await;
+    scripts.within(TIME_LIMIT).pytest(&["generated_requests.py"]).await;
 }
