@@ -92,7 +92,10 @@ fn bucket_client(service: &Service, bucket: &str, environment: &[(String, String
             Ok(Arc::new(builder.build()?))
         }
         Service::Google => {
-            let builder = GoogleCloudStorageBuilder::new().with_client_options(options).with_retry(retry);
+            let builder = GoogleCloudStorageBuilder::new()
+                .with_http_connector(Connector)
+                .with_client_options(options)
+                .with_retry(retry);
             let builder = configure(builder, GoogleCloudStorageBuilder::with_config, "GOOGLE_", environment);
             let builder = builder.with_bucket_name(bucket);
             let credentials = with_clear_errors(builder.clone().build()?.credentials(), GOOGLE_KEYS);
