@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use bytes::BufMut;
 use russh::keys::Algorithm;
-use russh::server::{Config, Handle, start_stream};
+use russh::server::{Config, start_stream};
 use russh::{Disconnect, MethodKind, SshId};
 use tokio::io::{AsyncWriteExt, copy, sink};
 use tokio::net::TcpStream;
@@ -17,8 +17,10 @@ use tokio::time::{sleep, timeout};
 use super::channels::{Addresses, MAX_REVERSE_CHANNELS, QUEUED_MESSAGES, Readers};
 use super::config::HostKey;
 use super::handler::{Handler, MAX_CHANNELS, MAX_LOGIN_ATTEMPTS, WINDOW_BYTES};
+use super::keepalive::keep_proxies_open;
 use super::limits::Slot;
 use super::logins::Logins;
+use super::socket::{ClientSocket, SocketState};
 
 /// Clients choose their dialect by this line. Unless it starts with OpenSSH's name and a version, some swap the paths of
 /// a new SFTP link, and OpenSSH's client does not report a closed output.
@@ -33,8 +35,6 @@ const KEEPALIVE_INTERVAL: Duration = LOGIN_TIMEOUT;
 const KEEPALIVE_PROBES: usize = 2;
 /// Ends a connection whose client reads nothing, so that it cannot be probed.
 const STALL_TIMEOUT: Duration = Duration::from_mins(3);
-/// How often a client that has logged in is sent something, because proxies close silent connections, some after 50 s.
-const PROXY_KEEPALIVE: Duration = Duration::from_secs(20);
 /// How long a client may take to read why it is disconnected.
 const DISCONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -73,7 +73,10 @@ pub(super) async fn serve(
     let Ok(local) = stream.local_addr() else { return };
     let addresses = Addresses { remote, local };
     let readers = Readers::default();
-    let handler = Handler::new(Arc::clone(&logins), addresses, readers.clone(), closed, logged_in);
+    let socket = SocketState::default();
+    let stream = ClientSocket::new(stream, socket.clone());
+    let handler =
+        Handler::new(Arc::clone(&logins), addresses, socket.clone(), readers.clone(), closed, logged_in);
     let greeting = timeout(GREETING_TIMEOUT, Box::pin(start_stream(protocol, stream, handler)));
     let Some(Ok(Ok((handle, session)))) = stopping.run_until_cancelled(greeting).await else { return };
     let mut session = Box::pin(async move {
@@ -90,6 +93,7 @@ pub(super) async fn serve(
     };
     // The connection now counts against the limits of its key, and no longer as a handshake.
     drop(handshake);
+    socket.end_handshake();
     let _in_progress = logins.gateway().in_progress().token();
     let _counted = logins.gateway().metrics().open_ssh_session();
     let key = user.login.boxes.key();
@@ -109,14 +113,6 @@ pub(super) async fn serve(
     }
     drop(session);
     stopping.run_until_cancelled(Box::pin(user.release_boxes())).await;
-}
-
-/// Repeats a global request that every client refuses, as a keepalive does. russh's keepalive cannot wait for the login.
-async fn keep_proxies_open(connection: &Handle) -> ! {
-    loop {
-        sleep(PROXY_KEEPALIVE).await;
-        let _ = connection.cancel_forward_tcpip("keepalive".to_owned(), 0).await;
-    }
 }
 
 /// Tells a client why it is not served, without the cost of a key exchange.

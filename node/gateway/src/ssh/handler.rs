@@ -20,6 +20,7 @@ use super::commands::BoxName;
 use super::local::{self, Destination};
 use super::logins::{LoginRefusal, Logins, Registration, acceptable_key};
 use super::messages::plain;
+use super::socket::SocketState;
 use super::user::User;
 use crate::gateway::reference;
 use crate::telemetry::metrics::SshLogin;
@@ -52,6 +53,7 @@ pub(super) struct Handler {
     logins: Arc<Logins>,
     remote: SocketAddr,
     local: SocketAddr,
+    socket: SocketState,
     readers: Readers,
     /// Cancelled when the connection has closed.
     closed: CancellationToken,
@@ -100,6 +102,7 @@ impl Handler {
     pub(super) fn new(
         logins: Arc<Logins>,
         Addresses { remote, local }: Addresses,
+        socket: SocketState,
         readers: Readers,
         closed: CancellationToken,
         logged_in: oneshot::Sender<Arc<User>>,
@@ -108,6 +111,7 @@ impl Handler {
             logins,
             remote,
             local,
+            socket,
             readers,
             closed,
             has_tried: false,
@@ -227,7 +231,8 @@ impl Handler {
         let reverse = self.reverse.get_or_insert_with(|| {
             let logins = Arc::clone(&self.logins);
             let admit = Box::new(move || logins.admit_channel(&user.login));
-            Reverse::new(self.logins.gateway().clone(), session.handle(), self.closed.clone(), admit)
+            let gateway = self.logins.gateway().clone();
+            Reverse::new(gateway, session.handle(), self.socket.clone(), self.closed.clone(), admit)
         });
         Ok(Arc::clone(reverse))
     }

@@ -11,10 +11,12 @@ mod commands;
 mod config;
 mod connection;
 mod handler;
+mod keepalive;
 mod limits;
 mod local;
 mod logins;
 mod messages;
+mod socket;
 mod start;
 mod user;
 

@@ -21,7 +21,7 @@ pub struct Person {
 
 /// An `ssh` that is killed when this is dropped.
 pub struct Background {
-    _process: Process,
+    pub process: Process,
     log: PathBuf,
 }
 
@@ -116,7 +116,7 @@ impl Person {
         let log =
             (0..100).map(|number| log.with_extension(format!("{number}.log"))).find(|log| !log.exists());
         let log = log.expect("a person has fewer than 100 background clients");
-        Background { _process: Process::start(self.ssh(flags, remote), &log), log }
+        Background { process: Process::start(self.ssh(flags, remote), &log), log }
     }
 
     /// The id of the key.

@@ -1,8 +1,10 @@
-//! Remote and agent forwards: their permission, their limits, and the restart of their box.
+//! Remote and agent forwards: their permission, their limits, a client that sleeps, and the restart of their box.
 
 use std::process::Command;
+use std::time::Duration;
 
 use cluster_tests::{Cluster, LONG, eventually, run_command};
+use nix::sys::signal::Signal;
 use sandkeeper_client::{ExecTask, ListenAddress, v1};
 use test_networks::alone;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -55,6 +57,51 @@ fn reverse_forwards_obey_egress_rules_and_limits() {
         assert!(cluster.cli(&permit).await.contains("example.com + reverse forwarding"));
         cluster.terminate_all().await;
     });
+}
+
+#[test]
+#[ignore = "needs root, crun, nft, iproute2, busybox and OpenSSH"]
+fn a_sleeping_client_gives_up_its_port_until_it_wakes() {
+    alone(async || {
+        let cluster = start(options(1, 1)).await;
+        let mut gateways = Gateways::prepare(&cluster, 1).await;
+        gateways.serve_ssh("--ssh-template=box").await;
+        cluster.cli(&format!("template create box --image {BASE} --grace 0s -- exec sleep 3600")).await;
+        let ada = Person::registered(&cluster, &gateways, "ada").await;
+        ada.run("true").await;
+        let old_laptop = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let new_laptop = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let forward =
+            |to: &TcpListener| format!("-N -oExitOnForwardFailure=yes -R 9000:{}", to.local_addr().unwrap());
+
+        let old = ada.spawn(&forward(&old_laptop), "");
+        until_listening(&ada, true).await;
+        // As with sshd, a client that responds keeps its port.
+        ada.fails(&forward(&new_laptop), "", 255, "remote port forwarding failed").await;
+
+        old.process.signal(Signal::SIGSTOP);
+        until_listening(&ada, false).await;
+        let new = ada.spawn(&forward(&new_laptop), "");
+        reaches(&ada, &new_laptop).await;
+
+        old.process.signal(Signal::SIGCONT);
+        reaches(&ada, &new_laptop).await;
+        drop(new);
+        eventually("the old connection has the port again", || async {
+            let probe = ada.try_run("", "nc 127.0.0.1 9000 -e true").await;
+            let accepted = timeout(Duration::from_secs(1), old_laptop.accept()).await;
+            accepted.map(drop).map_err(|_| format!("{probe:?}"))
+        })
+        .await;
+        cluster.terminate_all().await;
+    });
+}
+
+/// Waits for port 9000 of the box, which must lead to `laptop`.
+async fn reaches(ada: &Person, laptop: &TcpListener) {
+    until_listening(ada, true).await;
+    let respond = async { accept(laptop).await.write_all(b"laptop").await.unwrap() };
+    assert_eq!(tokio::join!(ada.run("nc 127.0.0.1 9000"), respond).0, "laptop");
 }
 
 fn reference(sandbox: &v1::Sandbox) -> v1::SandboxRef {
@@ -126,9 +173,7 @@ async fn restart(cluster: &Cluster, ada: &Person, sandbox: &v1::Sandbox, laptop:
     until_listening(ada, true).await;
     ada.run("spinup default --cold").await;
     assert!(ada.sandbox(cluster, "default").await.generation > sandbox.generation);
-    until_listening(ada, true).await;
-    let respond = async { accept(laptop).await.write_all(b"laptop").await.unwrap() };
-    assert_eq!(tokio::join!(ada.run("nc 127.0.0.1 9000"), respond).0, "laptop");
+    reaches(ada, laptop).await;
     drop(forwarder);
     until_listening(ada, false).await;
 }

@@ -1,9 +1,12 @@
 //! Remote and agent forwards (`ssh -R` and `-A`): listeners in a box, whose connections become channels to the client.
+//!
+//! A client that has gone silent, such as a laptop that sleeps, gives up its addresses until it responds again. Its next login
+//! can therefore use them, whichever gateway it reaches.
 
 use std::collections::HashMap;
 use std::net::{Ipv4Addr, SocketAddr};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Once};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -12,14 +15,16 @@ use russh::{Channel, ChannelId};
 use sandkeeper_async::Backoff;
 use sandkeeper_client::{Client, ClientError, Code, Incoming, ListenAddress, Listener, Reason};
 use sandkeeper_transport::shares::{Full, Permit};
-use tokio::sync::Semaphore;
+use tokio::sync::{Semaphore, watch};
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use super::Target;
 use super::forward::forward;
 use crate::gateway::Gateway;
+use crate::ssh::keepalive::{Presence, follow_presence};
 use crate::ssh::messages::describe;
+use crate::ssh::socket::SocketState;
 
 /// The most listeners of a connection.
 const MAX_LISTENERS: usize = 64;
@@ -65,6 +70,10 @@ pub(in crate::ssh) enum ListenRefusal {
 pub(in crate::ssh) struct Reverse {
     gateway: Gateway,
     connection: Handle,
+    socket: SocketState,
+    presence: watch::Sender<Presence>,
+    /// The probes for `presence` start with the first remote forward.
+    probes: Once,
     /// Cancelled when the connection has closed.
     closed: CancellationToken,
     admit: Admit,
@@ -91,18 +100,27 @@ impl Forward {
             Self::Agent(_) => ListenAddress::Temporary,
         }
     }
+
+    /// Whether another login may ask for the same address. Each agent socket has a new path.
+    fn has_chosen_address(&self) -> bool {
+        !matches!(self, Self::Agent(_))
+    }
 }
 
 impl Reverse {
     pub(in crate::ssh) fn new(
         gateway: Gateway,
         connection: Handle,
+        socket: SocketState,
         closed: CancellationToken,
         admit: Admit,
     ) -> Arc<Self> {
         Arc::new(Self {
             gateway,
             connection,
+            socket,
+            presence: watch::Sender::new(Presence::Present),
+            probes: Once::new(),
             closed,
             admit,
             listeners: Mutex::default(),
@@ -128,7 +146,7 @@ impl Reverse {
         self: &Arc<Self>,
         mut forward: Forward,
         target: Target,
-        mut listener: Listener,
+        listener: Listener,
         permit: Permit,
     ) {
         if let Forward::Port { port, .. } = &mut forward {
@@ -141,15 +159,28 @@ impl Reverse {
         if let Some(replaced) = self.listeners.lock().insert(forward.clone(), open) {
             replaced.stop.cancel();
         }
+        if forward.has_chosen_address() {
+            self.probes.call_once(|| self.start_probes());
+        }
         let reverse = Arc::clone(self);
         self.spawn(async move {
             let _ended = ended.drop_guard();
             let _permit = permit;
-            let served = stop.run_until_cancelled(Box::pin(reverse.serve(&forward, &target, &mut listener)));
-            if served.await.is_none() {
-                let _ = timeout(CLOSE_TIMEOUT, listener.close()).await;
-            }
+            Box::pin(reverse.serve(&forward, &target, listener, &stop)).await;
         });
+    }
+
+    fn start_probes(self: &Arc<Self>) {
+        let reverse = Arc::clone(self);
+        self.spawn(async move {
+            let probes = follow_presence(&reverse.connection, &reverse.socket, &reverse.presence);
+            reverse.closed.run_until_cancelled(probes).await;
+        });
+    }
+
+    async fn until_client_is(&self, wanted: Presence) {
+        // The sender is in `self`, so the wait cannot fail.
+        let _ = self.presence.subscribe().wait_for(|presence| *presence == wanted).await;
     }
 
     /// Closes a listener, and leaves its channels open. Returns false if the connection has no such listener.
@@ -201,25 +232,53 @@ impl Reverse {
         self.gateway.tasks().spawn(self.gateway.stopping().clone().run_until_cancelled_owned(task));
     }
 
-    /// Returns when the listener has ended for good. SSH cannot tell a client that, so one that has ended with its box is
-    /// opened again. The agent's socket is left to the next session.
-    async fn serve(self: &Arc<Self>, forward: &Forward, target: &Target, listener: &mut Listener) {
+    /// Returns when the listener is stopped, or has ended for good. SSH cannot tell a client that, so one that has ended with
+    /// its box is opened again. The agent's socket is left to the next session.
+    async fn serve(
+        self: &Arc<Self>,
+        forward: &Forward,
+        target: &Target,
+        mut listener: Listener,
+        stop: &CancellationToken,
+    ) {
         loop {
-            let mut error = self.accept_all(forward, &target.client, listener).await;
-            let mut backoff = Backoff::new(FIRST_PAUSE, LONGEST_PAUSE);
-            *listener = loop {
+            let error = tokio::select! {
+                error = self.accept_all(forward, &target.client, &mut listener) => Some(error),
+                () = self.until_client_is(Presence::Absent), if forward.has_chosen_address() => None,
+                () = stop.cancelled() => None,
+            };
+            if error.is_none() {
+                let _ = timeout(CLOSE_TIMEOUT, listener.close()).await;
+            }
+            let reopened = stop.run_until_cancelled(self.reopen(forward, target, error)).await;
+            let Some(reopened) = reopened.flatten() else { return };
+            listener = reopened;
+        }
+    }
+
+    /// Listens again once the client is present and the address is free. `error` has ended the last listener.
+    async fn reopen(
+        &self,
+        forward: &Forward,
+        target: &Target,
+        mut error: Option<ClientError>,
+    ) -> Option<Listener> {
+        let mut backoff = Backoff::new(FIRST_PAUSE, LONGEST_PAUSE);
+        loop {
+            if let Some(error) = error {
                 let is_final =
                     error.code() == Some(Code::PermissionDenied) || error.is(Reason::SandboxNotFound);
-                if is_final || matches!(forward, Forward::Agent(_)) {
+                if is_final || !forward.has_chosen_address() {
                     tracing::debug!(%error, "a listener of an SSH connection has ended");
-                    return;
+                    return None;
                 }
                 sleep(backoff.advance()).await;
-                match listen(target, forward).await {
-                    Ok(opened) => break opened,
-                    Err(next) => error = next,
-                }
-            };
+            }
+            self.until_client_is(Presence::Present).await;
+            match listen(target, forward).await {
+                Ok(listener) => return Some(listener),
+                Err(next) => error = Some(next),
+            }
         }
     }
 
