@@ -152,6 +152,10 @@ async fn login_saves_a_context_that_flags_and_variables_override() {
     let api = &cluster.nodes[0].api;
     let login = format!("login --servers {api} --ca-file {}", ca.display());
     run_command(command(&login)).await.failed_saying(&["SANDKEEPER_TOKEN"]);
+    let foreign = format!("{login} --token {ada} -n other");
+    run_command(command(&foreign)).await.failed_saying(&["limited to namespace team"]);
+    let invalid = format!("{login} --token {bob} -n Team_A");
+    run_command(command(&invalid)).await.failed_saying(&["namespace", "Team_A"]);
     assert!(!file.exists());
 
     let mut session = Session::start(&with_env(&command(&login)), 24, 80);

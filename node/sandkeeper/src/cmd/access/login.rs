@@ -103,8 +103,17 @@ fn context_name(text: &str) -> Result<String, String> {
     }
 }
 
+/// Also checks that the namespace is valid and open to the credentials, because every later command would fail otherwise.
 async fn identify(globals: &Globals) -> Result<v1::WhoAmIResponse, CliError> {
-    Ok(Context::new(globals.clone())?.client.who_am_i().await?)
+    let context = Context::new(globals.clone())?;
+    let identity = context.client.who_am_i().await?;
+    if let Some(namespace) = context.chosen_namespace() {
+        // A local read, so that a login needs no quorum.
+        let read = Some(v1::ReadOptions { consistency: v1::Consistency::Local.into(), min_revision: 0 });
+        let request = v1::ListSandboxesRequest { namespace, page_size: 1, read, ..Default::default() };
+        context.client.list(request).await?;
+    }
+    Ok(identity)
 }
 
 fn needs_token(error: &ClientError) -> bool {
