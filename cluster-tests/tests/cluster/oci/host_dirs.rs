@@ -5,7 +5,7 @@ use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 use std::process::Command;
 
 use cluster_tests::scripts::run;
-use cluster_tests::{Cluster, ClusterOptions};
+use cluster_tests::{Cluster, ClusterOptions, Process, command_of, eventually};
 use serde_json::json;
 use test_containerd::Archive;
 use test_networks::alone;
@@ -109,5 +109,42 @@ fn a_developer_without_root_edits_a_project_on_both_sides() {
             dev.cluster.try_cli(&format!("run --image {BASE} --mount-host project:/work:ro -- {edit}")).await;
         assert!(refused.code != Some(0) && format!("{refused:?}").contains("Read-only"), "{refused:?}");
         dev.end().await;
+    });
+}
+
+/// bindfs stands in for the shared folder of a virtual machine, which has no idmapped mounts either.
+#[test]
+#[ignore = "needs root, crun, nft, iproute2, busybox and bindfs"]
+fn dev_with_root_offers_a_project_with_or_without_idmapped_mounts() {
+    alone(async || {
+        let mut cluster =
+            Cluster::prepare(ClusterOptions { nodes: 1, agents: 0, ..Default::default() }).await;
+        "127.0.0.1:7600".clone_into(&mut cluster.nodes[0].api);
+        let top = cluster.folder().to_owned();
+        let prepare = "mkdir local remote shared; echo host | tee local/file >remote/file
+            chown -R 1234:1234 local remote; bindfs --create-for-user=1234 remote shared";
+        run(Command::new("sh").args(["-ec", prepare]).current_dir(&top));
+
+        let mut dev = command_of(cluster.binary());
+        dev.args(["dev", "--nodes=1", "--agents=1", "--host-dir=local=local", "--host-dir=shared=shared"]);
+        dev.current_dir(&top);
+        let log = top.join("dev.log");
+        let mut dev = Process::start(dev, &log);
+        eventually("`dev` is ready", || async {
+            let printed = fs::read_to_string(&log).unwrap();
+            if printed.contains("Ctrl-C") { Ok(()) } else { Err(printed) }
+        })
+        .await;
+        import(&cluster, "default", &Archive::busybox().named(BASE)).await;
+        for name in ["local", "shared"] {
+            cluster
+                .cli(&format!("run --image {BASE} --mount-host {name}:/work -- cat /work/file >/work/new"))
+                .await;
+            let new = top.join(name).join("new");
+            assert_eq!(fs::read_to_string(&new).unwrap(), "host\n");
+            assert_eq!(new.metadata().unwrap().uid(), 1234, "{name}");
+        }
+        assert_eq!(dev.terminate(), Some(0));
+        run(Command::new("umount").arg(top.join("shared")));
     });
 }

@@ -13,11 +13,16 @@ use rustix::mount::{
     MountAttrFlags, MountPropagationFlags, MoveMountFlags, OpenTreeFlags, mount_change, move_mount, open_tree,
 };
 use sandkeeper_agent_base::host_dirs;
+use sandkeeper_agent_base::userns::IdMap;
 use sandkeeper_ioctls::namespaces::restrict_mount_tree;
 
+use super::nesting::namespaces::open_user_namespace;
 use crate::container_spec::{ContainerSpec, Flavor, MountIds, MountedHostDir};
 use crate::forking::children::wait_for;
 use crate::mountinfo::{self, Mount};
+
+/// Makes a detached copy of a mount, which disappears when it is closed.
+const CLONE: OpenTreeFlags = OpenTreeFlags::OPEN_TREE_CLONE.union(OpenTreeFlags::OPEN_TREE_CLOEXEC);
 
 /// The process must have one thread.
 pub(super) fn mount(dir: &MountedHostDir, container: &ContainerSpec) -> io::Result<()> {
@@ -26,8 +31,7 @@ pub(super) fn mount(dir: &MountedHostDir, container: &ContainerSpec) -> io::Resu
     if !dir.read_only && host_dirs::mount_flags(&opened)?.contains(StatVfsMountFlags::RDONLY) {
         return Err(io::Error::other("it has become read-only"));
     }
-    let clone = OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC;
-    let tree = open_tree(&opened, "", clone | OpenTreeFlags::AT_EMPTY_PATH | OpenTreeFlags::AT_RECURSIVE)?;
+    let tree = open_tree(&opened, "", CLONE | OpenTreeFlags::AT_EMPTY_PATH | OpenTreeFlags::AT_RECURSIVE)?;
     let mut flags = MountAttrFlags::MOUNT_ATTR_NODEV;
     flags.set(MountAttrFlags::MOUNT_ATTR_RDONLY, dir.read_only);
     let users = dir.ids.as_ref().map(user_namespace).transpose()?;
@@ -51,6 +55,17 @@ pub(super) fn mount(dir: &MountedHostDir, container: &ContainerSpec) -> io::Resu
         mount_change(&top, MountPropagationFlags::UNBINDABLE)?;
     }
     Ok(())
+}
+
+/// Whether `dir` can be offered with `:owner`. Shared folders and network file systems mostly cannot. `program` has the
+/// helper for namespaces. Needs root. Blocks.
+pub fn has_idmapped_mounts(program: &Path, dir: &Path) -> io::Result<bool> {
+    let users = open_user_namespace(program, IdMap::Identity)?;
+    let tree = open_tree(CWD, dir, CLONE | OpenTreeFlags::AT_RECURSIVE)?;
+    match restrict_mount_tree(tree.as_fd(), MountAttrFlags::empty(), Some(users.as_fd())) {
+        Err(error) if error.kind() == io::ErrorKind::InvalidInput => Ok(false),
+        mapped => mapped.map(|()| true),
+    }
 }
 
 /// Fails if a writable mount at or below `top` honours setuid bits.

@@ -35,6 +35,7 @@ use nix::sys::signal::Signal;
 use rustix::process::WaitOptions;
 
 use self::guard::handles_signal;
+pub use self::host_mounts::has_idmapped_mounts;
 pub(super) use self::launcher::relay;
 use self::oom::OomWatch;
 pub use self::probe::check_host;

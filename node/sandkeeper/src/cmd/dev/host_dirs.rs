@@ -1,8 +1,12 @@
 //! `dev --host-dir`: offers whose defaults suit a developer's own project.
 
+use std::env::current_exe;
 use std::os::unix::fs::MetadataExt as _;
+use std::path::Path;
 
+use nix::unistd::geteuid;
 use sandkeeper_agent::HostDir;
+use sandkeeper_agent_shim::container::has_idmapped_mounts;
 use sandkeeper_cli_base::parse::ParseError;
 use sandkeeper_daemons::agent::host_dir;
 
@@ -17,8 +21,16 @@ pub(super) fn parse(text: &str) -> Result<HostDir, ParseError> {
         return Err("the path must be UTF-8, without commas".into());
     }
     // Under sudo, the developer must still own what a sandbox writes.
-    dir.as_owner |= nix::unistd::geteuid().is_root() && found.uid() != 0 && found.gid() != 0;
+    let wants_owner = geteuid().is_root() && found.uid() != 0 && found.gid() != 0;
+    // A shared folder has no idmapped mounts. The machine that shares it decides who owns new files.
+    dir.as_owner |= wants_owner && !lacks_idmapped_mounts(&path);
     Ok(dir)
+}
+
+/// False if the probe fails, so that the agent reports the cause. Blocks.
+fn lacks_idmapped_mounts(dir: &Path) -> bool {
+    let probed = current_exe().and_then(|program| has_idmapped_mounts(&program, dir));
+    matches!(probed, Ok(false))
 }
 
 /// The banner's paragraph, with an empty line at its end.

@@ -2,7 +2,7 @@
 //!
 //! A process with threads cannot create a user namespace, so the agent starts a helper.
 
-use std::fs;
+use std::fs::{self, File};
 use std::io::{self, Read as _, Write as _};
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -18,20 +18,30 @@ use crate::NAMESPACES;
 /// Creates the namespaces, names the network `path`, and moves the calling thread into it. `program` has the helper.
 /// Blocks.
 pub fn create(program: &Path, path: &Path, ids: IdMap) -> io::Result<()> {
+    with_helper(program, ids, |pid| netns::adopt(pid, path))
+}
+
+/// Creates a user namespace that lasts as long as the returned file. `program` has the helper. Blocks.
+pub(crate) fn open_user_namespace(program: &Path, ids: IdMap) -> io::Result<File> {
+    with_helper(program, ids, |pid| File::open(format!("/proc/{pid}/ns/user")))
+}
+
+/// Calls `keep` with the process ID of a helper in new namespaces. The helper exits afterwards.
+fn with_helper<T>(program: &Path, ids: IdMap, keep: impl FnOnce(u32) -> io::Result<T>) -> io::Result<T> {
     let mut command = Command::new(program);
     command.arg(NAMESPACES).env_clear().stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut helper = command.spawn()?;
     let pid = helper.id();
     let ready = helper.stdout.take().map_or(Ok(()), |mut stdout| stdout.read_exact(&mut [0]));
-    let named = ready.and_then(|()| {
+    let kept = ready.and_then(|()| {
         for file in ["uid_map", "gid_map"] {
             fs::write(format!("/proc/{pid}/{file}"), map(ids))?;
         }
-        netns::adopt(pid, path)
+        keep(pid)
     });
     match String::from_utf8_lossy(&helper.wait_with_output()?.stderr).trim() {
-        reason if named.is_err() && !reason.is_empty() => Err(io::Error::other(reason)),
-        _ => named,
+        reason if kept.is_err() && !reason.is_empty() => Err(io::Error::other(reason)),
+        _ => kept,
     }
 }
 
