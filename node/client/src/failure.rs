@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use sandkeeper_proto::status::{reason_of, with_reason};
 use sandkeeper_proto::{Reason, Retry};
-use sandkeeper_transport::tls::TlsFailure;
+use sandkeeper_transport::tls::{HandshakeTimeout, TlsFailure};
 use tonic::{Code, ConnectError, Status, TimeoutExpired};
 use tonic_types::StatusExt;
 
@@ -29,13 +29,15 @@ pub(crate) enum Failure {
     Throttled(ClientError, Duration),
     /// Another server, or a later attempt, may succeed.
     Transient(ServerFailure),
+    /// Like [`Self::Transient`]. The request was not sent, but the server runs: it has accepted the connection.
+    SlowHandshake(ServerFailure),
 }
 
 impl Failure {
     /// Whether the server may have received the request.
     pub(crate) fn reached_server(&self) -> bool {
         match self {
-            Self::Tls(_) => false,
+            Self::Tls(_) | Self::SlowHandshake(_) => false,
             Self::Transient(failure) => failure.kind != ServerFailureKind::NotConnected,
             Self::Refused(_) | Self::Elsewhere(_) | Self::Faulty(_) | Self::Throttled(..) => true,
         }
@@ -49,7 +51,9 @@ impl Failure {
             | Self::Faulty(error)
             | Self::Throttled(error, _) => error,
             Self::Tls(refusal) => ClientError::Refused(refusal),
-            Self::Transient(failure) => ClientError::Unreachable(vec![failure]),
+            Self::Transient(failure) | Self::SlowHandshake(failure) => {
+                ClientError::Unreachable(vec![failure])
+            }
         }
     }
 
@@ -69,6 +73,14 @@ impl Failure {
         }
         // Only local errors have a source. A status from a server has none.
         if let Some(source) = status.source() {
+            if let Some(timeout) = find::<HandshakeTimeout>(source) {
+                let kind = ServerFailureKind::NotConnected;
+                return Self::SlowHandshake(ServerFailure {
+                    server: server.to_owned(),
+                    kind,
+                    message: timeout.to_string(),
+                });
+            }
             if find::<ConnectError>(source).is_some() {
                 return Self::transient(server, ServerFailureKind::NotConnected, root_cause(source));
             }

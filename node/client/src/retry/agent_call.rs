@@ -154,7 +154,7 @@ async fn probe(server: &str, transport: Transport, budget: Duration) -> Option<F
     match timeout(budget, stubs::cluster(transport).get_status(v1::GetStatusRequest {})).await {
         Ok(Ok(_)) => None,
         Ok(Err(status)) => Some(Failure::from_status(server, &status))
-            .filter(|failure| matches!(failure, Failure::Transient(_))),
+            .filter(|failure| matches!(failure, Failure::Transient(_) | Failure::SlowHandshake(_))),
         Err(_) => Some(Failure::timed_out(server, budget)),
     }
 }

@@ -121,6 +121,8 @@ pub(crate) struct Attempts<'a> {
     maybe_executed: bool,
     /// When this call last reached a server.
     last_reached: Option<Instant>,
+    /// When a server last accepted a connection whose handshake then timed out.
+    last_accepted: Option<Instant>,
     /// Whether to keep trying while no server has a session with the agent.
     awaits_agent: bool,
 }
@@ -146,6 +148,7 @@ impl<'a> Attempts<'a> {
             misconfigured: Vec::new(),
             maybe_executed: false,
             last_reached: client.reached.load(Ordering::Relaxed).then(Instant::now),
+            last_accepted: None,
             awaits_agent: false,
         }
     }
@@ -207,6 +210,12 @@ impl<'a> Attempts<'a> {
                 let message = refusal.message.clone();
                 self.record(ServerFailure { server, kind: ServerFailureKind::NotConnected, message });
                 self.misconfigured.push((self.server, ClientError::Refused(refusal)));
+                None
+            }
+            Failure::SlowHandshake(failure) => {
+                tracing::debug!(server = %failure.server, error = %failure.message, "attempt failed");
+                self.last_accepted = Some(Instant::now());
+                self.record(failure);
                 None
             }
             Failure::Transient(failure) => {
@@ -275,7 +284,7 @@ impl<'a> Attempts<'a> {
             && self.failures.iter().all(|failure| failure.kind == ServerFailureKind::NotConnected);
         let Some(limit) = self.client.unreachable_after.filter(|_| refused) else { return false };
         match self.last_reached {
-            None => self.began.elapsed() >= limit,
+            None => self.last_accepted.unwrap_or(self.began).elapsed() >= limit,
             Some(connected) => connected.elapsed() >= limit.max(RESTART_ALLOWANCE),
         }
     }

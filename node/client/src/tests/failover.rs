@@ -212,6 +212,24 @@ async fn without_any_server_the_error_names_them_all() {
 }
 
 #[tokio::test]
+async fn a_server_with_a_slow_handshake_is_not_unreachable() {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let authority = sandkeeper_pki::Authority::generate("test").unwrap();
+    let builder = Client::builder().servers([listener.local_addr().unwrap().to_string()]);
+    let builder = builder.ca_pem(authority.certificate_pem());
+    let client =
+        builder.unreachable_after(Duration::from_secs(1)).deadline(Duration::from_mins(1)).build().unwrap();
+    let second_attempt = async {
+        let _stalled = listener.accept().await.unwrap();
+        listener.accept().await.unwrap()
+    };
+    tokio::select! {
+        ended = client.create(create("a")) => panic!("the client gave up: {ended:?}"),
+        _ = second_attempt => {}
+    }
+}
+
+#[tokio::test]
 async fn the_deadline_ends_a_call_that_is_never_answered() {
     let fake = Fake::start().await;
     let client = client(&[&fake.address]).with_deadline(Duration::from_millis(300));

@@ -21,7 +21,7 @@ use tower::{ServiceExt as _, service_fn};
 use super::config::{self, certified_key, parse_chain, root_store};
 use super::connection::{Connection, ConnectionInfo, Policy, Trust, socket};
 use super::credentials::Credentials;
-use super::failure::TlsFailure;
+use super::failure::{HandshakeTimeout, TlsFailure};
 use super::verify::{Servers, Side};
 use crate::dial::{self, SourcePort};
 
@@ -195,7 +195,7 @@ impl Dialer {
         port: &SourcePort,
     ) -> Result<Connection, BoxError> {
         let handshake = self.handshake(&uri, tcp(&uri, limit, port).await?, coalesce);
-        let error = match timeout(limit, handshake).await.map_err(|_| "the TLS handshake timed out")? {
+        let error = match timeout(limit, handshake).await.map_err(|_| HandshakeTimeout)? {
             Ok(connection) => return Ok(connection),
             Err(error) => error,
         };

@@ -1,4 +1,4 @@
-//! TLS failures that a retry does not fix.
+//! Why a TLS connection has failed.
 
 use std::error::Error;
 use std::{fmt, io};
@@ -8,6 +8,19 @@ use tonic::Status;
 
 /// The metadata key that marks a server's refusal of plain text.
 pub(super) const TLS_REQUIRED_KEY: &str = "sandkeeper-tls-required";
+
+/// A server has accepted a connection, but has not finished the handshake in time. It may only be busy.
+#[derive(Clone, Copy, Debug)]
+#[non_exhaustive]
+pub struct HandshakeTimeout;
+
+impl fmt::Display for HandshakeTimeout {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("the TLS handshake timed out")
+    }
+}
+
+impl Error for HandshakeTimeout {}
 
 /// A failure that lasts until somebody changes a setting or a certificate.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -24,6 +24,6 @@ pub use config::PROVIDER;
 pub use connection::{Connection, ConnectionInfo, Policy};
 pub use credentials::Credentials;
 pub use dialer::{Dialer, system_roots};
-pub use failure::TlsFailure;
+pub use failure::{HandshakeTimeout, TlsFailure};
 pub use https::HttpsCertificate;
 pub use self_signed::self_signed_servers;
