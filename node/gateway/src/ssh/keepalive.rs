@@ -13,9 +13,9 @@ use super::socket::SocketState;
 const PROXY_INTERVAL: Duration = Duration::from_secs(20);
 /// How often a client with remote forwards is probed.
 const PRESENCE_INTERVAL: Duration = Duration::from_secs(5);
-/// A client that is probed, and sends nothing for this long, is absent. Any byte counts, because on a slow link the
-/// probe can wait behind much output.
-const ABSENT_AFTER: Duration = Duration::from_secs(12);
+/// A client that is probed, and silent for this long, is absent. This outlasts a change of access point. Any data counts,
+/// because on a slow link the probe can wait behind much output.
+const ABSENT_AFTER: Duration = Duration::from_secs(20);
 /// How often the silence is checked while a probe has no response.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 

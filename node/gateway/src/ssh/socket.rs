@@ -16,6 +16,8 @@ use tokio::time::Instant;
 pub(super) struct ClientSocket {
     stream: TcpStream,
     state: SocketState,
+    /// Whether the last write found the kernel's buffer full.
+    is_write_blocked: bool,
 }
 
 /// What the rest of a connection shares with its socket.
@@ -25,7 +27,7 @@ pub(super) struct SocketState(Arc<Shared>);
 #[derive(Default)]
 struct Shared {
     is_logged_in: AtomicBool,
-    /// When a read found no data, unless a later one has found some.
+    /// When a read or a write began to wait, unless the client has sent or accepted data since.
     waiting_since: Mutex<Option<Instant>>,
 }
 
@@ -35,15 +37,34 @@ impl SocketState {
         self.0.is_logged_in.store(true, Ordering::Relaxed);
     }
 
-    /// How long the gateway has waited for the client's next byte. A client that is backpressured is not silent.
+    /// How long the gateway has waited for the client to send or accept a byte. A client that is backpressured is not silent.
     pub(super) fn silence(&self) -> Duration {
         self.0.waiting_since.lock().map_or(Duration::ZERO, |since| since.elapsed())
+    }
+
+    fn start_waiting(&self) {
+        self.0.waiting_since.lock().get_or_insert_with(Instant::now);
+    }
+
+    fn stop_waiting(&self) {
+        *self.0.waiting_since.lock() = None;
     }
 }
 
 impl ClientSocket {
     pub(super) fn new(stream: TcpStream, state: SocketState) -> Self {
-        Self { stream, state }
+        Self { stream, state, is_write_blocked: false }
+    }
+
+    /// russh reads nothing while a write waits, so writes must count too. Only one that has waited shows that the client
+    /// accepts data: any other has merely reached the kernel.
+    fn record_write(&mut self, is_blocked: bool) {
+        if is_blocked {
+            self.state.start_waiting();
+        } else if self.is_write_blocked {
+            self.state.stop_waiting();
+        }
+        self.is_write_blocked = is_blocked;
     }
 }
 
@@ -54,15 +75,14 @@ impl AsyncRead for ClientSocket {
         into: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         let read = Pin::new(&mut self.stream).poll_read(cx, into);
-        let shared = &self.state.0;
         if read.is_pending() {
-            shared.waiting_since.lock().get_or_insert_with(Instant::now);
+            self.state.start_waiting();
             return read;
         }
-        *shared.waiting_since.lock() = None;
+        self.state.stop_waiting();
         // OpenSSH uses Nagle's algorithm until it has logged in, so each delayed acknowledgement would cost 40 ms. The
         // kernel resets this option by itself.
-        if !shared.is_logged_in.load(Ordering::Relaxed) {
+        if !self.state.0.is_logged_in.load(Ordering::Relaxed) {
             let _ = self.stream.set_quickack(true);
         }
         read
@@ -71,7 +91,9 @@ impl AsyncRead for ClientSocket {
 
 impl AsyncWrite for ClientSocket {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.stream).poll_write(cx, bytes)
+        let written = Pin::new(&mut self.stream).poll_write(cx, bytes);
+        self.record_write(written.is_pending());
+        written
     }
 
     fn poll_write_vectored(
@@ -79,7 +101,9 @@ impl AsyncWrite for ClientSocket {
         cx: &mut Context<'_>,
         slices: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.stream).poll_write_vectored(cx, slices)
+        let written = Pin::new(&mut self.stream).poll_write_vectored(cx, slices);
+        self.record_write(written.is_pending());
+        written
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -98,8 +122,10 @@ impl AsyncWrite for ClientSocket {
 #[cfg(test)]
 mod tests {
     use futures::FutureExt as _;
-    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, copy, sink};
     use tokio::net::TcpListener;
+    use tokio::task::coop::unconstrained;
+    use tokio::task::yield_now;
 
     use super::*;
 
@@ -131,6 +157,24 @@ mod tests {
         client.write_u8(1).await.unwrap();
         assert!(state.silence() > Duration::ZERO);
         socket.read_u8().await.unwrap();
+        assert_eq!(state.silence(), Duration::ZERO);
+    }
+
+    #[tokio::test]
+    async fn a_blocked_write_is_silence_until_the_client_accepts_data() {
+        let state = SocketState::default();
+        let (mut socket, mut client) = pair(&state).await;
+        let chunk = vec![0; 1 << 20];
+        socket.write_u8(0).await.unwrap();
+        // Without `unconstrained`, tokio would make a write wait although the kernel has space.
+        while unconstrained(socket.write(&chunk)).now_or_never().is_some() {}
+        yield_now().await;
+        assert!(state.silence() > Duration::ZERO);
+        let mut discarded = sink();
+        tokio::select! {
+            written = socket.write_u8(0) => written.unwrap(),
+            _ = copy(&mut client, &mut discarded) => unreachable!("the socket is open"),
+        }
         assert_eq!(state.silence(), Duration::ZERO);
     }
 }

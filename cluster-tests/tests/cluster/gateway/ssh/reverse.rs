@@ -1,7 +1,6 @@
 //! Remote and agent forwards: their permission, their limits, a client that sleeps, and the restart of their box.
 
 use std::process::Command;
-use std::time::Duration;
 
 use cluster_tests::{Cluster, LONG, eventually, run_command};
 use nix::sys::signal::Signal;
@@ -61,7 +60,7 @@ fn reverse_forwards_obey_egress_rules_and_limits() {
 
 #[test]
 #[ignore = "needs root, crun, nft, iproute2, busybox and OpenSSH"]
-fn a_sleeping_client_gives_up_its_port_until_it_wakes() {
+fn a_sleeping_client_leaves_its_port_to_the_next_login() {
     alone(async || {
         let cluster = start(options(1, 1)).await;
         let mut gateways = Gateways::prepare(&cluster, 1).await;
@@ -81,18 +80,19 @@ fn a_sleeping_client_gives_up_its_port_until_it_wakes() {
 
         old.process.signal(Signal::SIGSTOP);
         until_listening(&ada, false).await;
-        let new = ada.spawn(&forward(&new_laptop), "");
-        reaches(&ada, &new_laptop).await;
+        old.process.signal(Signal::SIGCONT);
+        reaches(&ada, &old_laptop).await;
 
+        // This time it falls asleep during a download.
+        let _download = ada.spawn("", "nc 127.0.0.1 9000 -e yes");
+        let mut download = accept(&old_laptop).await;
+        download.read_u8().await.unwrap();
+        old.process.signal(Signal::SIGSTOP);
+        until_listening(&ada, false).await;
+        let _new = ada.spawn(&forward(&new_laptop), "");
+        reaches(&ada, &new_laptop).await;
         old.process.signal(Signal::SIGCONT);
         reaches(&ada, &new_laptop).await;
-        drop(new);
-        eventually("the old connection has the port again", || async {
-            let probe = ada.try_run("", "nc 127.0.0.1 9000 -e true").await;
-            let accepted = timeout(Duration::from_secs(1), old_laptop.accept()).await;
-            accepted.map(drop).map_err(|_| format!("{probe:?}"))
-        })
-        .await;
         cluster.terminate_all().await;
     });
 }

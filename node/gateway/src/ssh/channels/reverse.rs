@@ -1,7 +1,7 @@
 //! Remote and agent forwards (`ssh -R` and `-A`): listeners in a box, whose connections become channels to the client.
 //!
-//! A client that has gone silent, such as a laptop that sleeps, gives up its addresses until it responds again. Its next login
-//! can therefore use them, whichever gateway it reaches.
+//! A client that has gone silent, such as a laptop that sleeps, gives up the addresses that it has named. Its next login can
+//! therefore use them, whichever gateway it reaches. If the client responds again, it gets back those that are still free.
 
 use std::collections::HashMap;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -101,9 +101,9 @@ impl Forward {
         }
     }
 
-    /// Whether another login may ask for the same address. Each agent socket has a new path.
-    fn has_chosen_address(&self) -> bool {
-        !matches!(self, Self::Agent(_))
+    /// Whether the client has named the address, so that its next login will ask for the same one.
+    fn names_address(&self) -> bool {
+        !matches!(self, Self::Port { port: 0, .. } | Self::Agent(_))
     }
 }
 
@@ -149,6 +149,7 @@ impl Reverse {
         listener: Listener,
         permit: Permit,
     ) {
+        let is_named = forward.names_address();
         if let Forward::Port { port, .. } = &mut forward {
             *port = listener.port();
         }
@@ -159,22 +160,26 @@ impl Reverse {
         if let Some(replaced) = self.listeners.lock().insert(forward.clone(), open) {
             replaced.stop.cancel();
         }
-        if forward.has_chosen_address() {
+        if is_named {
             self.probes.call_once(|| self.start_probes());
         }
         let reverse = Arc::clone(self);
         self.spawn(async move {
             let _ended = ended.drop_guard();
             let _permit = permit;
-            Box::pin(reverse.serve(&forward, &target, listener, &stop)).await;
+            Box::pin(reverse.serve(&forward, &target, listener, is_named, &stop)).await;
         });
     }
 
     fn start_probes(self: &Arc<Self>) {
         let reverse = Arc::clone(self);
         self.spawn(async move {
-            let probes = follow_presence(&reverse.connection, &reverse.socket, &reverse.presence);
-            reverse.closed.run_until_cancelled(probes).await;
+            tokio::select! {
+                // russh logs an error if a probe is polled after its connection has closed.
+                biased;
+                () = reverse.closed.cancelled() => {}
+                never = follow_presence(&reverse.connection, &reverse.socket, &reverse.presence) => match never {},
+            }
         });
     }
 
@@ -233,18 +238,20 @@ impl Reverse {
     }
 
     /// Returns when the listener is stopped, or has ended for good. SSH cannot tell a client that, so one that has ended with
-    /// its box is opened again. The agent's socket is left to the next session.
+    /// its box is opened again. The agent's socket is left to the next session. `is_named`: see
+    /// [`Forward::names_address`].
     async fn serve(
         self: &Arc<Self>,
         forward: &Forward,
         target: &Target,
         mut listener: Listener,
+        is_named: bool,
         stop: &CancellationToken,
     ) {
         loop {
             let error = tokio::select! {
                 error = self.accept_all(forward, &target.client, &mut listener) => Some(error),
-                () = self.until_client_is(Presence::Absent), if forward.has_chosen_address() => None,
+                () = self.until_client_is(Presence::Absent), if is_named => None,
                 () = stop.cancelled() => None,
             };
             if error.is_none() {
@@ -256,19 +263,21 @@ impl Reverse {
         }
     }
 
-    /// Listens again once the client is present and the address is free. `error` has ended the last listener.
+    /// Listens again once the client is present. `error` has ended the last listener, unless that was given up.
     async fn reopen(
         &self,
         forward: &Forward,
         target: &Target,
         mut error: Option<ClientError>,
     ) -> Option<Listener> {
+        let was_given_up = error.is_none();
         let mut backoff = Backoff::new(FIRST_PAUSE, LONGEST_PAUSE);
         loop {
             if let Some(error) = error {
                 let is_final =
                     error.code() == Some(Code::PermissionDenied) || error.is(Reason::SandboxNotFound);
-                if is_final || !forward.has_chosen_address() {
+                let is_taken_over = was_given_up && error.is(Reason::ExistsInSandbox);
+                if is_final || is_taken_over || matches!(forward, Forward::Agent(_)) {
                     tracing::debug!(%error, "a listener of an SSH connection has ended");
                     return None;
                 }
