@@ -196,4 +196,11 @@ async fn login_saves_a_context_that_flags_and_variables_override() {
     run_command(command("whoami")).await.failed_saying(&["sandkeeper login default"]);
     stdout(command(&format!("login --token {bob}"))).await;
     assert_shows(&stdout(command("whoami")).await, &["name bob"]);
+
+    // A saved namespace does not prevent a change to the token of another one.
+    stdout(command("login -n team")).await;
+    let eve = cluster.create_token("eve", Role::User, "other").await;
+    let changed = run_command(command(&format!("login --token {eve}"))).await;
+    assert!(changed.code == Some(0) && changed.stderr.contains("now uses namespace other"), "{changed:#?}");
+    stdout(command("list")).await;
 }

@@ -14,6 +14,7 @@ use sandkeeper_cli_base::error::CliError;
 use sandkeeper_cli_base::interrupt::Interrupt;
 use sandkeeper_cli_base::output::{Output, warning};
 use sandkeeper_cli_base::{parse, roles};
+use sandkeeper_client::v1::Role;
 use sandkeeper_client::{ClientError, Code, v1};
 
 use crate::cmd::support::prompt;
@@ -57,6 +58,7 @@ pub async fn run(args: LoginArgs, mut globals: Globals) -> Result<(), CliError> 
     let name = chosen.or(current).unwrap_or_else(|| DEFAULT_NAME.to_owned());
     context_name(&name).map_err(CliError::Usage)?;
     let may_ask = !globals.credentials.authenticates() && io::stdin().is_terminal();
+    let is_namespace_given = globals.namespace.is_some();
     if let Some(saved) = known.contexts.get(&name).filter(|_| globals.servers.is_empty()) {
         globals.fall_back_to(saved.clone());
     }
@@ -71,6 +73,11 @@ pub async fn run(args: LoginArgs, mut globals: Globals) -> Result<(), CliError> 
         }
         identity => identity?,
     };
+    if is_namespace_given {
+        check_namespace(&globals, &identity).await?;
+    } else {
+        drop_closed_namespace(&mut globals, &identity);
+    }
     let saved = Saved {
         servers: globals.servers(),
         gateway: args.gateway.map(String::from).or(globals.saved_gateway),
@@ -103,17 +110,33 @@ fn context_name(text: &str) -> Result<String, String> {
     }
 }
 
-/// Also checks that the namespace is valid and open to the credentials, because every later command would fail otherwise.
 async fn identify(globals: &Globals) -> Result<v1::WhoAmIResponse, CliError> {
+    Ok(Context::new(globals.clone())?.client.who_am_i().await?)
+}
+
+/// Fails if the namespace is invalid or closed to the credentials, because every later command would fail too.
+async fn check_namespace(globals: &Globals, identity: &v1::WhoAmIResponse) -> Result<(), CliError> {
     let context = Context::new(globals.clone())?;
-    let identity = context.client.who_am_i().await?;
-    if let Some(namespace) = context.chosen_namespace() {
-        // A local read, so that a login needs no quorum.
-        let read = Some(v1::ReadOptions { consistency: v1::Consistency::Local.into(), min_revision: 0 });
-        let request = v1::ListSandboxesRequest { namespace, page_size: 1, read, ..Default::default() };
-        context.client.list(request).await?;
+    let may_list = matches!(identity.role(), Role::Admin | Role::Operator | Role::User | Role::Viewer);
+    let Some(namespace) = context.chosen_namespace().filter(|_| may_list) else { return Ok(()) };
+    // A local read needs no quorum.
+    let read = Some(v1::ReadOptions { consistency: v1::Consistency::Local.into(), min_revision: 0 });
+    context
+        .client
+        .list(v1::ListSandboxesRequest { namespace, page_size: 1, read, ..Default::default() })
+        .await?;
+    Ok(())
+}
+
+/// Drops the context's earlier namespace if the new credentials are limited to another one.
+fn drop_closed_namespace(globals: &mut Globals, identity: &v1::WhoAmIResponse) {
+    let own = &identity.namespace;
+    let closed = globals.namespace.take_if(|saved| !own.is_empty() && saved != own);
+    if let Some(closed) = closed {
+        warning(&format!(
+            "the context now uses namespace {own}, because its credentials cannot use {closed}"
+        ));
     }
-    Ok(identity)
 }
 
 fn needs_token(error: &ClientError) -> bool {
