@@ -9,6 +9,8 @@ WORKDIR /src
 COPY . .
 # For `--version`: pass `--build-arg SANDKEEPER_COMMIT=$(git rev-parse --short=8 HEAD)`.
 ARG SANDKEEPER_COMMIT
+# With 0, AWS-LC also seeds its generator from CPU jitter.
+ARG AWS_LC_SYS_NO_JITTER_ENTROPY
 # Cache mounts speed up rebuilds. They are not part of the image, so the binary is copied out.
 RUN --mount=type=cache,target=/usr/local/cargo/registry \
     --mount=type=cache,target=/src/target \
