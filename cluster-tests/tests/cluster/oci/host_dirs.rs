@@ -121,13 +121,13 @@ fn dev_with_root_offers_a_project_with_or_without_idmapped_mounts() {
             Cluster::prepare(ClusterOptions { nodes: 1, agents: 0, ..Default::default() }).await;
         "127.0.0.1:7600".clone_into(&mut cluster.nodes[0].api);
         let top = cluster.folder().to_owned();
-        let prepare = "mkdir local remote shared; echo host | tee local/file >remote/file
-            chown -R 1234:1234 local remote; bindfs --create-for-user=1234 remote shared";
+        let prepare = "mkdir local remote shared setuid; echo host | tee local/file >remote/file
+            chown -R 1234:1234 local remote; bindfs --create-for-user=1234 remote shared; bindfs -o suid remote setuid";
         run(Command::new("sh").args(["-ec", prepare]).current_dir(&top));
 
         let mut dev = command_of(cluster.binary());
-        dev.args(["dev", "--nodes=1", "--agents=1", "--host-dir=local=local", "--host-dir=shared=shared"]);
-        dev.current_dir(&top);
+        dev.args(["dev", "--nodes=1", "--agents=1"]).current_dir(&top);
+        dev.args(["local", "shared", "setuid"].map(|name| format!("--host-dir={name}={name}")));
         let log = top.join("dev.log");
         let mut dev = Process::start(dev, &log);
         eventually("`dev` is ready", || async {
@@ -144,7 +144,18 @@ fn dev_with_root_offers_a_project_with_or_without_idmapped_mounts() {
             assert_eq!(fs::read_to_string(&new).unwrap(), "host\n");
             assert_eq!(new.metadata().unwrap().uid(), 1234, "{name}");
         }
+
+        // Without `nosuid`, the directory can only be read, and `dev` says how to change that.
+        let copy = format!(
+            "run --image {BASE} --mount-host setuid:/work -- cat /work/file; cp /work/file /work/other"
+        );
+        let refused = cluster.try_cli(&copy).await;
+        assert!(
+            refused.stdout.starts_with("host\n") && format!("{refused:?}").contains("Read-only"),
+            "{refused:?}"
+        );
+        assert!(fs::read_to_string(&log).unwrap().contains("mount --bind -o nosuid"));
         assert_eq!(dev.terminate(), Some(0));
-        run(Command::new("umount").arg(top.join("shared")));
+        run(Command::new("umount").args(["shared", "setuid"]).current_dir(&top));
     });
 }

@@ -61,7 +61,8 @@ pub(super) fn mount(dir: &MountedHostDir, container: &ContainerSpec) -> io::Resu
 /// helper for namespaces. Needs root. Blocks.
 pub fn has_idmapped_mounts(program: &Path, dir: &Path) -> io::Result<bool> {
     let users = open_user_namespace(program, IdMap::Identity)?;
-    let tree = open_tree(CWD, dir, CLONE | OpenTreeFlags::AT_RECURSIVE)?;
+    // Without the mounts below it, because a container may mount a subdirectory that has none.
+    let tree = open_tree(CWD, dir, CLONE)?;
     match restrict_mount_tree(tree.as_fd(), MountAttrFlags::empty(), Some(users.as_fd())) {
         Err(error) if error.kind() == io::ErrorKind::InvalidInput => Ok(false),
         mapped => mapped.map(|()| true),

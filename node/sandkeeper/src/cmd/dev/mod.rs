@@ -196,6 +196,9 @@ pub async fn run(mut args: DevArgs) -> Result<(), CliError> {
     }
     check_install(&args)?;
     check_runtime(&args)?;
+    for dir in &mut args.agent.host_dirs {
+        tokio::task::block_in_place(|| host_dirs::keep_owner(dir, args.agent.userns))?;
+    }
     args.judge0.config(&Origins::default())?;
     if args.ssh.config(&Origins::default())?.is_some() && args.demo {
         return Err(CliError::Usage("--demo starts no gateway, so it cannot serve SSH".to_owned()));
