@@ -129,7 +129,7 @@ fn dev_with_root_offers_a_project_with_or_without_idmapped_mounts() {
         dev.args(["dev", "--nodes=1", "--agents=1"]).current_dir(&top);
         dev.args(["local", "shared", "setuid"].map(|name| format!("--host-dir={name}={name}")));
         let log = top.join("dev.log");
-        let mut dev = Process::start(dev, &log);
+        cluster.nodes[0].process = Some(Process::start(dev, &log));
         eventually("`dev` is ready", || async {
             let printed = fs::read_to_string(&log).unwrap();
             if printed.contains("Ctrl-C") { Ok(()) } else { Err(printed) }
@@ -155,7 +155,7 @@ fn dev_with_root_offers_a_project_with_or_without_idmapped_mounts() {
             "{refused:?}"
         );
         assert!(fs::read_to_string(&log).unwrap().contains("mount --bind -o nosuid"));
-        assert_eq!(dev.terminate(), Some(0));
+        assert_eq!(cluster.nodes[0].process.take().unwrap().terminate(), Some(0));
         run(Command::new("umount").args(["shared", "setuid"]).current_dir(&top));
     });
 }

@@ -21,11 +21,7 @@ const DENIED: &str = "--allow-reverse-forwarding";
 fn reverse_forwards_obey_egress_rules_and_limits() {
     alone(async || {
         let cluster = start(options(1, 1)).await;
-        let mut gateways = Gateways::prepare(&cluster, 1).await;
-        gateways.serve_ssh("--ssh-template=box").await;
-        cluster.cli(&format!("template create box --image {BASE} --grace 0s -- exec sleep 3600")).await;
-        let ada = Person::registered(&cluster, &gateways, "ada").await;
-        ada.run("true").await;
+        let (_gateways, ada) = start_box(&cluster).await;
         let sandbox = ada.sandbox(&cluster, "default").await;
         let laptop = TcpListener::bind("127.0.0.1:0").await.unwrap();
 
@@ -63,11 +59,7 @@ fn reverse_forwards_obey_egress_rules_and_limits() {
 fn a_sleeping_client_leaves_its_port_to_the_next_login() {
     alone(async || {
         let cluster = start(options(1, 1)).await;
-        let mut gateways = Gateways::prepare(&cluster, 1).await;
-        gateways.serve_ssh("--ssh-template=box").await;
-        cluster.cli(&format!("template create box --image {BASE} --grace 0s -- exec sleep 3600")).await;
-        let ada = Person::registered(&cluster, &gateways, "ada").await;
-        ada.run("true").await;
+        let (_gateways, ada) = start_box(&cluster).await;
         let old_laptop = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let new_laptop = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let forward =
@@ -95,6 +87,16 @@ fn a_sleeping_client_leaves_its_port_to_the_next_login() {
         reaches(&ada, &new_laptop).await;
         cluster.terminate_all().await;
     });
+}
+
+/// Returns the gateway, and a person whose box runs.
+async fn start_box(cluster: &Cluster) -> (Gateways, Person) {
+    let mut gateways = Gateways::prepare(cluster, 1).await;
+    gateways.serve_ssh("--ssh-template=box").await;
+    cluster.cli(&format!("template create box --image {BASE} --grace 0s -- exec sleep 3600")).await;
+    let ada = Person::registered(cluster, &gateways, "ada").await;
+    ada.run("true").await;
+    (gateways, ada)
 }
 
 /// Waits for port 9000 of the box, which must lead to `laptop`.
