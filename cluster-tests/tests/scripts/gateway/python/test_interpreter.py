@@ -169,6 +169,14 @@ def test_an_endless_cell_is_interrupted(box, language, code):
     assert output(box, STATE[language][1], language=language) == "7\n"
 
 
+def test_garbage_collection_after_an_interrupted_await_keeps_the_state(box):
+    with pytest.raises(TimeoutException):
+        box.run_code("await new Promise(() => {})", language="js", timeout=1)
+    box.run_code(STATE["js"][0], language="js")
+    output(box, "v8.setFlagsFromString('--expose-gc'); vm.runInNewContext('gc')()", language="js")
+    assert output(box, STATE["js"][1], language="js") == "7\n"
+
+
 def test_a_cell_that_ignores_interrupts_loses_its_kernel(box):
     box.run_code("import signal")
     with pytest.raises(TimeoutException):

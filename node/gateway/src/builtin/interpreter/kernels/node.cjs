@@ -1,5 +1,6 @@
 // Runs cells in Node.js. Each line of one pipe is a cell, and gets one line on the other pipe as its reply.
 const { spawnSync } = require("node:child_process");
+const { randomUUID } = require("node:crypto");
 const fs = require("node:fs");
 const inspector = require("node:inspector");
 const net = require("node:net");
@@ -49,7 +50,7 @@ function asScript(code) {
 }
 
 // Returns the value behind one of the inspector's references, in an array, because it may be a promise.
-function dereference({ objectId, value, unserializableValue }) {
+function dereference({ objectId, value, unserializableValue }, objectGroup) {
   session.post("Runtime.evaluate", { expression: "$kernel" }, (_, { result }) => {
     session.post("Runtime.callFunctionOn", {
       objectId: result.objectId,
@@ -57,20 +58,23 @@ function dereference({ objectId, value, unserializableValue }) {
       arguments: [{ objectId, value, unserializableValue }],
     });
   });
-  session.post("Runtime.releaseObjectGroup", { objectGroup: "cell" });
+  session.post("Runtime.releaseObjectGroup", { objectGroup });
   return bridge.value;
 }
 
 // The inspector's REPL mode allows `await` at the top level, and a second `const` of the same name.
 function evaluate(expression) {
+  // Each cell has its own group, which keeps the promise of an interrupted cell alive. If that promise
+  // were collected, the inspector would reply in the middle of the collection, and Node.js 26 would crash.
+  const objectGroup = randomUUID();
   return new Promise((resolve, reject) => {
     bridge.interrupt = () => reject(new Error("the cell was interrupted"));
     bridge.start = () => {
-      session.post("Runtime.evaluate", { expression, replMode: true, objectGroup: "cell" }, (error, reply) => {
+      session.post("Runtime.evaluate", { expression, replMode: true, objectGroup }, (error, reply) => {
         setImmediate(() => {
           if (error) reject(error);
-          else if (reply.exceptionDetails) reject(dereference(reply.result)[0]);
-          else resolve(dereference(reply.result)[0]);
+          else if (reply.exceptionDetails) reject(dereference(reply.result, objectGroup)[0]);
+          else resolve(dereference(reply.result, objectGroup)[0]);
         });
       });
     };
