@@ -1,7 +1,8 @@
 //! Dependencies between crates run one way, as `docs/develop/architecture.md` shows:
 //!
 //! ```text
-//! sandkeeper -> setup, daemons, problems, cli-base, mcp, load, archive
+//! sandkeeper -> commands, setup, daemons, load
+//! commands   -> problems, cli-base, mcp, dockerfile, image-format, templates, syntax, archive
 //! setup      -> daemons -> control, agent, gateway, cli-base
 //! problems   -> cli-base -> client
 //! control    -> statemachine, store, proto
@@ -25,7 +26,7 @@ use crate::workspace::{directory, is_test_crate, package, packages, read, root};
 const FOUNDATIONS: [&str; 2] = ["system", "vocabulary"];
 
 /// Each product crate, and the other product crates that it may depend on. Names omit the prefix `sandkeeper-`.
-const ARROWS: [(&str, &[&str]); 35] = [
+const ARROWS: [(&str, &[&str]); 40] = [
     (
         "agent",
         &[
@@ -33,9 +34,11 @@ const ARROWS: [(&str, &[&str]); 35] = [
             "async",
             "builder",
             "containerd-api",
+            "dockerfile",
             "egress",
             "enrolment",
             "failpoints",
+            "image-format",
             "ioctls",
             "proto",
             "redaction",
@@ -49,9 +52,29 @@ const ARROWS: [(&str, &[&str]); 35] = [
     ),
     ("archive", &[]),
     ("async", &[]),
-    ("builder", &["archive", "proto"]),
+    ("builder", &["archive", "dockerfile", "proto"]),
     ("cli-base", &["async", "client", "egress-rules", "proto", "transport"]),
     ("client", &["pki", "proto", "redaction", "transport"]),
+    // Only its tests use the state machine.
+    (
+        "commands",
+        &[
+            "archive",
+            "async",
+            "cli-base",
+            "client",
+            "dockerfile",
+            "egress-rules",
+            "image-format",
+            "mcp",
+            "pki",
+            "problems",
+            "proto",
+            "statemachine",
+            "syntax",
+            "templates",
+        ],
+    ),
     ("containerd-api", &[]),
     (
         "control",
@@ -65,6 +88,7 @@ const ARROWS: [(&str, &[&str]); 35] = [
             "redaction",
             "statemachine",
             "store",
+            "syntax",
             "telemetry",
             "transport",
         ],
@@ -86,12 +110,28 @@ const ARROWS: [(&str, &[&str]); 35] = [
             "transport",
         ],
     ),
+    ("dockerfile", &["archive", "proto"]),
     ("egress", &["egress-rules", "proto", "transport"]),
     ("egress-rules", &["proto"]),
     ("enrolment", &["async", "pki", "proto", "transport"]),
     ("failpoints", &[]),
-    ("gateway", &["async", "client", "egress-rules", "pki", "proto", "redaction", "telemetry", "transport"]),
+    (
+        "gateway",
+        &[
+            "async",
+            "client",
+            "egress-rules",
+            "pki",
+            "proto",
+            "redaction",
+            "syntax",
+            "telemetry",
+            "templates",
+            "transport",
+        ],
+    ),
     ("guest", &["supervisor"]),
+    ("image-format", &["archive", "proto"]),
     ("ioctls", &[]),
     ("load", &["client"]),
     ("macros", &[]),
@@ -107,25 +147,20 @@ const ARROWS: [(&str, &[&str]); 35] = [
             "agent",
             // The small supervisor links only this part of the agent.
             "agent-shim",
-            "archive",
             "async",
-            "builder",
             "cli-base",
             "client",
+            "commands",
             "control",
             "daemons",
-            "egress-rules",
             "gateway",
             "load",
             "macros",
-            "mcp",
             "pki",
-            "problems",
             "proto",
             "redaction",
             "setup",
             "store",
-            "supervisor",
             "telemetry",
             "transport",
         ],
@@ -150,8 +185,10 @@ const ARROWS: [(&str, &[&str]); 35] = [
     ("statemachine", &["failpoints", "reasons", "vocabulary"]),
     ("store", &["async", "failpoints", "transport"]),
     ("supervisor", &["archive", "proto"]),
+    ("syntax", &[]),
     ("system", &[]),
     ("telemetry", &["proto", "redaction", "transport"]),
+    ("templates", &["proto"]),
     ("transport", &["pki", "reasons"]),
     ("vm", &["ioctls", "proto", "supervisor"]),
     ("vocabulary", &[]),
@@ -232,6 +269,30 @@ const TEST_ARROWS: [(&str, &[&str]); 12] = [
     ("test-wait", &[]),
 ];
 
+/// All that the program has on macOS and Windows. None of them is a server, or a part of one.
+const CLIENT_CRATES: [&str; 20] = [
+    "archive",
+    "async",
+    "cli-base",
+    "client",
+    "commands",
+    "dockerfile",
+    "egress-rules",
+    "image-format",
+    "macros",
+    "mcp",
+    "pki",
+    "problems",
+    "proto",
+    "reasons",
+    "redaction",
+    "syntax",
+    "system",
+    "templates",
+    "transport",
+    "vocabulary",
+];
+
 /// Crates that would give the state machine a runtime, a clock, randomness or I/O.
 const NONDETERMINISTIC: [&str; 10] =
     ["tokio", "futures", "rand", "getrandom", "jiff", "nix", "tonic", "prost", "tempfile", "tracing"];
@@ -282,6 +343,21 @@ fn crates_depend_only_along_the_arrows() {
 }
 
 #[test]
+fn the_commands_of_clients_depend_on_no_server() {
+    let is_client =
+        |name: &str| name.strip_prefix("sandkeeper-").is_none_or(|name| CLIENT_CRATES.contains(&name));
+    for name in CLIENT_CRATES {
+        for used in non_dev_dependencies(package(&format!("sandkeeper-{name}"))) {
+            assert!(is_client(used), "{name} is part of the clients, so it must not depend on {used}");
+        }
+    }
+    let program = package("sandkeeper").dependencies.iter();
+    for used in program.filter(|used| used.kind == DependencyKind::Normal && used.target.is_none()) {
+        assert!(is_client(&used.name), "the program may depend on {} only on Linux", used.name);
+    }
+}
+
+#[test]
 fn product_crates_use_test_crates_only_as_dev_dependencies() {
     assert!(is_test_crate(package("test-ports")) && !is_test_crate(package("sandkeeper")));
     for product in packages().filter(|package| !is_test_crate(package)) {
@@ -305,7 +381,19 @@ fn only_the_lowest_parts_of_control_know_consensus_and_storage() {
 
 #[test]
 fn parts_say_that_they_are_internal() {
-    let others = ["cli-base", "daemons", "problems", "setup", "system", "vocabulary"];
+    let others = [
+        "cli-base",
+        "commands",
+        "daemons",
+        "dockerfile",
+        "image-format",
+        "problems",
+        "setup",
+        "syntax",
+        "system",
+        "templates",
+        "vocabulary",
+    ];
     for part in PARTS.iter().flat_map(|(_, parts)| *parts).chain(&others) {
         let package = package(&format!("sandkeeper-{part}"));
         let texts =

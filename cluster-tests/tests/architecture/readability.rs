@@ -16,8 +16,8 @@ const MAX_FUNCTION_LINES: usize = 120;
 /// These signatures are released, so they cannot get a type for their error.
 const RELEASED_WITH_TEXT_ERRORS: &[&str] = &[
     "sandkeeper_agent_base::host_dirs::parse",
-    "sandkeeper_agent_images::registry::credentials::docker_login",
-    "sandkeeper_agent_images::registry::credentials::stored_login",
+    "sandkeeper_image_format::credentials::docker_login",
+    "sandkeeper_image_format::credentials::stored_login",
     "sandkeeper_agent_runtimes::host::check_volumes",
     "sandkeeper_agent_runtimes::runtime::oci::host::check_containers",
     "sandkeeper_agent_runtimes::runtime::oci::memory::criu::check_criu",
@@ -36,7 +36,7 @@ const RELEASED_WITH_TEXT_ERRORS: &[&str] = &[
     "sandkeeper_egress_rules::header::check_secret_value",
     "sandkeeper_egress_rules::rule_set::parse",
     "sandkeeper_egress_rules::rule_set::within",
-    "sandkeeper_gateway::languages::with_file",
+    "sandkeeper_templates::languages::with_file",
     "sandkeeper_statemachine::spec::host_dirs::parse",
     "sandkeeper_statemachine::spec::options::parse",
     "sandkeeper_store::backups::from_url",

@@ -43,10 +43,10 @@ const ALLOWED: &[&str] = &[
     "sandkeeper_client::error",
     "sandkeeper_vm::client",
     // These avoid printing a text twice, and serve a user's search.
-    "sandkeeper::cmd::events::text",
+    "sandkeeper_commands::events::text",
     "sandkeeper_gateway::e2b::api::logs",
     // This cuts users' text out of a log.
-    "sandkeeper::cmd::doctor::bundle::log",
+    "sandkeeper::linux::doctor::bundle::log",
 ];
 
 fn is_text(expression: &Expr) -> bool {
@@ -138,8 +138,8 @@ fn sentences_are_found_and_codes_are_not() {
 const WITH_HOMONYMS: [&str; 4] = [
     "sandkeeper_client::error",
     "sandkeeper_statemachine::state::sandbox",
-    "sandkeeper::cmd::cluster::members",
-    "sandkeeper::cmd::workload::files::view",
+    "sandkeeper_commands::cluster::members",
+    "sandkeeper_commands::workload::files::view",
 ];
 
 /// Collects the string literals that are the name of a reason, also in the arguments of macros.

@@ -9,7 +9,7 @@ use crate::module_graph::ModuleGraph;
 use crate::workspace::{directory, is_test_crate, package, packages, read, targets};
 
 /// Each module, and a literal there that only looks like a declared name. This one names a check of `doctor`.
-const HOMONYMS: &[&str] = &["sandkeeper::cmd::doctor::host: host-dirs"];
+const HOMONYMS: &[&str] = &["sandkeeper::linux::doctor::host: host-dirs"];
 
 /// Collects string literals, also in the arguments of macros. Attributes are left out, because they name flags and fields.
 #[derive(Default)]

@@ -1,12 +1,7 @@
 //! The owner, mode and modification time of an extracted file.
 
-use std::ffi::OsStr;
-use std::fs::{File, Permissions};
 use std::io;
-use std::os::fd::BorrowedFd;
-use std::os::unix::fs::{PermissionsExt as _, fchown};
 
-use rustix::fs::{AtFlags, Gid, Timespec, Timestamps, UTIME_OMIT, Uid, chownat, futimens, utimensat};
 use tar::Header;
 
 /// Who owns the extracted files.
@@ -28,6 +23,7 @@ pub enum Owner {
 }
 
 #[derive(Clone, Copy, Debug)]
+#[cfg_attr(windows, expect(dead_code, reason = "files have no such owner there"))]
 pub(crate) struct Ids {
     pub uid: u32,
     pub gid: u32,
@@ -61,41 +57,10 @@ impl Attributes {
         let owner = if let Owner::Fixed { uid, gid } = owner { Some(Ids { uid, gid }) } else { None };
         Self { owner, mode: 0o755, modified: None }
     }
-
-    pub fn apply(&self, file: &File) -> io::Result<()> {
-        // The owner comes first, because changing it clears the setuid and setgid bits.
-        if let Some(Ids { uid, gid }) = self.owner {
-            fchown(file, Some(uid), Some(gid)).map_err(|error| cannot_own(uid, gid, &error))?;
-        }
-        file.set_permissions(Permissions::from_mode(self.mode))?;
-        Ok(futimens(file, &self.times())?)
-    }
-
-    pub fn apply_to_link(&self, directory: BorrowedFd<'_>, name: &OsStr) -> io::Result<()> {
-        if let Some(Ids { uid, gid }) = self.owner {
-            let user = Some(Uid::from_raw(uid));
-            let group = Some(Gid::from_raw(gid));
-            chownat(directory, name, user, group, AtFlags::SYMLINK_NOFOLLOW)
-                .map_err(|error| cannot_own(uid, gid, &error.into()))?;
-        }
-        // Some file systems keep no times for links.
-        let _ = utimensat(directory, name, &self.times(), AtFlags::SYMLINK_NOFOLLOW);
-        Ok(())
-    }
-
-    fn times(&self) -> Timestamps {
-        let unchanged = Timespec { tv_sec: 0, tv_nsec: UTIME_OMIT };
-        let last_modification = self.modified.map_or(unchanged, |tv_sec| Timespec { tv_sec, tv_nsec: 0 });
-        Timestamps { last_access: unchanged, last_modification }
-    }
 }
 
 /// The largest 32-bit id is reserved: it tells chown to change nothing.
 fn checked_id(id: u64) -> io::Result<u32> {
     let valid = u32::try_from(id).ok().filter(|id| *id != u32::MAX);
     valid.ok_or_else(|| io::Error::other(format!("{id} is not a valid user or group id")))
-}
-
-fn cannot_own(uid: u32, gid: u32, error: &io::Error) -> io::Error {
-    io::Error::new(error.kind(), format!("cannot set its owner to {uid}:{gid}: {error}"))
 }

@@ -1,16 +1,14 @@
 //! Gives a staged file its final name, in a way that can be undone.
 
 use std::ffi::OsStr;
-use std::fs::File;
-use std::io;
-use std::os::fd::OwnedFd;
+use std::io::{self, ErrorKind};
 
-use rustix::fs::{AtFlags, FileType, Mode, OFlags, openat, renameat, statat, unlinkat};
-use rustix::io::Errno;
+use crate::entry::{Access, Kind};
+use crate::os::{Handle, is_directory_error};
 
 /// A staged file or directory, and the name that it will get in the same directory.
 pub(crate) struct Move<'a> {
-    pub directory: OwnedFd,
+    pub directory: Handle,
     pub staged: &'a str,
     pub name: &'a OsStr,
 }
@@ -27,13 +25,14 @@ pub(crate) enum Installed {
 }
 
 impl Move<'_> {
-    /// Changes nothing if it fails. The last move of a copy is never undone, so it is one atomic rename.
+    /// Changes nothing if it fails. The last move of a copy is never undone, so it is one atomic rename,
+    /// except on Windows.
     pub fn install(&self, is_last: bool) -> io::Result<Installed> {
-        let needs_backup = match statat(&self.directory, self.name, AtFlags::SYMLINK_NOFOLLOW) {
-            Ok(found) if FileType::from_raw_mode(found.st_mode).is_dir() => return Err(Errno::ISDIR.into()),
-            Ok(_) => !is_last,
-            Err(Errno::NOENT) => false,
-            Err(error) => return Err(error.into()),
+        let needs_backup = match self.directory.kind(self.name)? {
+            Some(Kind::Directory) => return Err(is_directory_error()),
+            // Windows can rename a read-only file, but not replace it.
+            Some(_) => !is_last || cfg!(windows),
+            None => false,
         };
         let renamed = if needs_backup {
             self.replace().map(|()| Installed::Replaced)
@@ -41,8 +40,10 @@ impl Move<'_> {
             self.rename(self.staged, self.name).map(|()| Installed::Renamed)
         };
         match renamed {
-            Err(Errno::BUSY) => self.overwrite().map(|()| Installed::Overwritten),
-            other => Ok(other?),
+            Err(error) if error.kind() == ErrorKind::ResourceBusy => {
+                self.overwrite().map(|()| Installed::Overwritten)
+            }
+            other => other,
         }
     }
 
@@ -52,7 +53,7 @@ impl Move<'_> {
             Installed::Renamed => self.rename(self.name, self.staged)?,
             Installed::Replaced => self.rename(self.backup(), self.name)?,
             Installed::Overwritten => {
-                self.copy(self.backup(), self.name, OFlags::TRUNC)?;
+                self.copy(self.backup(), self.name, Access::Overwrite)?;
                 self.remove_backup();
             }
         }
@@ -61,20 +62,20 @@ impl Move<'_> {
 
     pub fn remove_backup(&self) {
         // A leftover backup does not make the copy wrong.
-        let _ = unlinkat(&self.directory, self.backup(), AtFlags::empty());
+        let _ = self.directory.remove(self.backup().as_ref());
     }
 
-    fn replace(&self) -> Result<(), Errno> {
+    fn replace(&self) -> io::Result<()> {
         self.rename(self.name, self.backup())?;
         self.rename(self.staged, self.name).inspect_err(|_| drop(self.undo(Installed::Replaced)))
     }
 
     fn overwrite(&self) -> io::Result<()> {
-        let prepared = self.copy(self.name, self.backup(), OFlags::CREATE | OFlags::EXCL);
+        let prepared = self.copy(self.name, self.backup(), Access::Create);
         // A read-only mount fails here, while nothing needs to be undone.
-        let prepared = prepared.and_then(|()| self.open(self.name, OFlags::WRONLY));
+        let prepared = prepared.and_then(|()| self.directory.open_file(self.name, Access::Write));
         prepared.inspect_err(|_| self.remove_backup())?;
-        self.copy(self.staged, self.name, OFlags::TRUNC)
+        self.copy(self.staged, self.name, Access::Overwrite)
             .inspect_err(|_| drop(self.undo(Installed::Overwritten)))
     }
 
@@ -82,20 +83,15 @@ impl Move<'_> {
         format!("{}-old", self.staged)
     }
 
-    fn rename(&self, from: impl AsRef<OsStr>, to: impl AsRef<OsStr>) -> Result<(), Errno> {
-        renameat(&self.directory, from.as_ref(), &self.directory, to.as_ref())
+    fn rename(&self, from: impl AsRef<OsStr>, to: impl AsRef<OsStr>) -> io::Result<()> {
+        self.directory.rename(from.as_ref(), to.as_ref())
     }
 
-    fn copy(&self, from: impl AsRef<OsStr>, to: impl AsRef<OsStr>, flags: OFlags) -> io::Result<()> {
-        let mut from = self.open(from.as_ref(), OFlags::RDONLY)?;
+    fn copy(&self, from: impl AsRef<OsStr>, to: impl AsRef<OsStr>, access: Access) -> io::Result<()> {
+        let mut from = self.directory.open_file(from.as_ref(), Access::Read)?;
         if !from.metadata()?.is_file() {
             return Err(io::Error::other("it is a mount point, and only a regular file can be overwritten"));
         }
-        io::copy(&mut from, &mut self.open(to.as_ref(), OFlags::WRONLY | flags)?).map(drop)
-    }
-
-    fn open(&self, name: &OsStr, flags: OFlags) -> io::Result<File> {
-        let flags = flags | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
-        Ok(openat(&self.directory, name, flags, Mode::RUSR | Mode::WUSR)?.into())
+        io::copy(&mut from, &mut self.directory.open_file(to.as_ref(), access)?).map(drop)
     }
 }

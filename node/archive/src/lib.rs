@@ -7,11 +7,13 @@
 
 mod attributes;
 mod compression;
+mod entry;
 mod error;
 mod install;
-mod links;
+mod os;
 mod pack;
 mod sparse;
+mod spellings;
 mod staging;
 mod unpack;
 

@@ -4,23 +4,18 @@ use std::collections::HashMap;
 use std::ffi::{OsStr, OsString};
 use std::fs::{self, File, Metadata};
 use std::io::{self, ErrorKind, Read, Seek as _, Write};
-use std::os::unix::ffi::OsStrExt as _;
-use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use rustix::fs::{FsWord, Mode, OFlags, PROC_SUPER_MAGIC, open, statfs};
-use rustix::io::Errno;
+use sandkeeper_system::os::{FileId, hard_link_id, mode, to_posix};
 use tar::{Builder, EntryType, Header};
 
 use crate::error::ArchiveError;
+use crate::os::{data_ranges, has_other_type, is_kernel, open_regular};
 use crate::sparse;
 
-const SYSFS_MAGIC: FsWord = 0x6265_6572;
 /// The size of the name and link fields of a tar header.
 const NAME_FIELD_BYTES: usize = 100;
-/// A file is sent as sparse if it has this many bytes of holes. Some versions of tar cannot read sparse entries.
-const MIN_HOLE_BYTES: u64 = 1024 * 1024;
 /// The most bytes of a file that does not report its size, such as those in /proc. It is read into memory.
 const MAX_UNSIZED_BYTES: u64 = 16 * 1024 * 1024;
 /// An append changes the modification time first, and the size within this time.
@@ -91,16 +86,7 @@ pub fn pack_with(path: &Path, to: impl Write, options: &PackOptions) -> Result<(
 /// The name of the first entry in the stream of `path`. `None` if the stream holds the contents of a directory, as for
 /// a path that ends with "/.".
 pub fn top_level_name(path: &Path) -> Option<&OsStr> {
-    path.file_name().filter(|_| !path.as_os_str().as_bytes().ends_with(b"/."))
-}
-
-/// Whether an entry was replaced by one of another type before anything of it was written.
-fn has_other_type(error: &io::Error) -> bool {
-    matches!(Errno::from_io_error(error), Some(Errno::NOTDIR | Errno::LOOP | Errno::NXIO))
-}
-
-fn is_kernel(path: &Path) -> bool {
-    statfs(path).is_ok_and(|found| [PROC_SUPER_MAGIC, SYSFS_MAGIC].contains(&found.f_type))
+    path.file_name().filter(|_| !to_posix(path).ends_with(b"/."))
 }
 
 /// A writer that can be closed. A [`Builder`] writes the end marker when it is dropped, even after an error.
@@ -121,8 +107,8 @@ struct Packer<W: Write> {
     /// Whether the source is in /proc or /sys.
     is_source_in_kernel: bool,
     allow_changes: bool,
-    /// The first name of each file that has several, by device and inode.
-    linked: HashMap<(u64, u64), PathBuf>,
+    /// The first name of each file that has several.
+    linked: HashMap<FileId, PathBuf>,
 }
 
 impl<W: Write> Packer<W> {
@@ -140,25 +126,21 @@ impl<W: Write> Packer<W> {
         } else if metadata.is_symlink() {
             self.append_link(header_of(&metadata, 0), name, &fs::read_link(path)?)?;
         } else if metadata.is_file() {
-            let id = (metadata.dev(), metadata.ino());
-            if let Some(first) = self.linked.get(&id).cloned() {
+            let id = hard_link_id(&metadata);
+            if let Some(first) = id.and_then(|id| self.linked.get(&id)).cloned() {
                 let mut header = header_of(&metadata, 0);
                 header.set_entry_type(EntryType::Link);
                 self.append_link(header, name, &first)?;
             } else {
                 self.add_file(path, name)?;
-                if metadata.nlink() > 1 {
-                    self.linked.insert(id, name.to_owned());
-                }
+                self.linked.extend(id.map(|id| (id, name.to_owned())));
             }
         }
         Ok(inside)
     }
 
     fn add_file(&mut self, path: &Path, name: &Path) -> io::Result<()> {
-        // The file may have been replaced by a link or a pipe since it was listed.
-        let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::NOCTTY | OFlags::CLOEXEC;
-        let mut file = File::from(open(path, flags, Mode::empty())?);
+        let mut file = open_regular(path)?;
         let before = file.metadata()?;
         let size = before.len();
         if !before.is_file() {
@@ -176,8 +158,7 @@ impl<W: Write> Packer<W> {
             }
             return self.append(header_of(&before, content.len() as u64), name, &content[..]);
         }
-        let has_holes = size.saturating_sub(before.blocks() * 512) >= MIN_HOLE_BYTES;
-        let ranges = has_holes.then(|| sparse::data_ranges(&file, size)).flatten();
+        let ranges = data_ranges(&file, &before);
         let mut header = header_of(&before, size);
         // A compressed file also takes fewer blocks than its size.
         let is_complete = if let Some(ranges) = ranges.filter(|ranges| ranges[0] != (0..size)) {
@@ -218,7 +199,7 @@ impl<W: Write> Packer<W> {
 
     /// Writes a GNU extension entry if `text` does not fit into a header.
     fn append_long(&mut self, kind: EntryType, text: &Path) -> io::Result<()> {
-        let text = text.as_os_str().as_bytes();
+        let text = &*to_posix(text);
         if text.len() < NAME_FIELD_BYTES {
             return Ok(());
         }
@@ -237,16 +218,20 @@ impl<W: Write> Packer<W> {
 fn header_of(metadata: &Metadata, size: u64) -> Header {
     let mut header = Header::new_gnu();
     header.set_metadata(metadata);
+    // The tar crate makes up other modes there than Docker does.
+    if cfg!(windows) {
+        header.set_mode(mode(metadata));
+    }
     header.set_size(size);
     header
 }
 
 fn fill(field: &mut [u8; NAME_FIELD_BYTES], text: &Path) {
-    field.iter_mut().zip(text.as_os_str().as_bytes()).for_each(|(slot, byte)| *slot = *byte);
+    field.iter_mut().zip(&*to_posix(text)).for_each(|(slot, byte)| *slot = *byte);
 }
 
 fn is_same(before: &Metadata, after: &Metadata) -> bool {
-    (before.len(), before.mtime(), before.mtime_nsec()) == (after.len(), after.mtime(), after.mtime_nsec())
+    before.len() == after.len() && before.modified().ok() == after.modified().ok()
 }
 
 fn is_same_or_longer(before: &Metadata, file: &File) -> io::Result<bool> {

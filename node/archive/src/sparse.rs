@@ -5,33 +5,9 @@ use std::fs::File;
 use std::io::{self, Read as _, Seek as _, Write};
 use std::ops::Range;
 
-use rustix::fs::{SeekFrom, seek};
-use rustix::io::Errno;
 use tar::{EntryType, GnuExtSparseHeader, GnuSparseHeader, Header};
 
-/// The most ranges of one file. Later holes are sent as zeros.
-const MAX_RANGES: usize = 100_000;
-const BLOCK_BYTES: u64 = 512;
-
-/// The parts of the first `size` bytes that hold data, followed by an empty range at `size`. `None` if the file system
-/// does not report them. This moves the file's position.
-pub(crate) fn data_ranges(file: &File, size: u64) -> Option<Vec<Range<u64>>> {
-    let mut ranges = Vec::new();
-    let mut position = 0;
-    while position < size {
-        let start = match seek(file, SeekFrom::Data(position)) {
-            Ok(start) if start < size => (start - start % BLOCK_BYTES).max(position),
-            Ok(_) | Err(Errno::NXIO) => break,
-            Err(_) => return None,
-        };
-        let hole = if ranges.len() < MAX_RANGES { seek(file, SeekFrom::Hole(start)).ok()? } else { size };
-        // The format requires whole blocks.
-        position = hole.max(start + 1).next_multiple_of(BLOCK_BYTES).min(size);
-        ranges.push(start..position);
-    }
-    ranges.push(size..size);
-    Some(ranges)
-}
+pub(crate) const BLOCK_BYTES: u64 = 512;
 
 /// Writes one entry, whose `header` has a name and the file's full size. Returns false if the file has shrunk.
 pub(crate) fn write(

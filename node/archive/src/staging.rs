@@ -8,22 +8,17 @@
 
 use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
-use std::fs::{self, File, Permissions};
+use std::fs;
 use std::hash::{BuildHasher as _, RandomState};
 use std::io;
-use std::os::fd::OwnedFd;
-use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
-use rustix::fs::{AtFlags, CWD, FileType, Mode, OFlags, Stat, fstat, mkdirat, openat, statat, unlinkat};
-use rustix::io::Errno;
-use rustix::process::geteuid;
-
 use crate::attributes::{Attributes, Owner};
+use crate::entry::{Access, Kind};
 use crate::error::ArchiveError;
 use crate::install::{Installed, Move};
-use crate::links::resolve_trusted;
+use crate::os::{Handle, effective_user, is_directory_error, resolve_trusted, set_directory_mode};
 
 /// The names of all temporary files begin with this.
 pub const TEMPORARY_PREFIX: &str = ".sandkeeper-tmp-";
@@ -33,6 +28,7 @@ const MAX_TRACKED_BYTES: usize = 256 * 1024 * 1024;
 /// About what tracking a path costs beside its bytes.
 const TRACKING_OVERHEAD: usize = 160;
 
+const ROOT: u32 = 0;
 const STICKY: u32 = 0o1000;
 const OWNER_ALL: u32 = 0o700;
 
@@ -45,7 +41,7 @@ pub fn temporary_name() -> String {
 /// An open directory.
 #[derive(Clone)]
 pub(crate) struct Directory {
-    pub fd: Rc<OwnedFd>,
+    pub handle: Rc<Handle>,
     /// Its current path, without links.
     path: PathBuf,
     /// Whether this copy created it.
@@ -80,10 +76,10 @@ pub(crate) struct Staging {
 impl Staging {
     pub fn new(destination: &Path, owner: Owner, follow_links: bool) -> io::Result<Self> {
         let base = if follow_links { resolve_trusted(destination)? } else { fs::canonicalize(destination)? };
-        let fd = Rc::new(descend(openat(CWD, "/", directory_flags(), Mode::empty())?, &base)?);
+        let handle = Rc::new(Handle::open(&base)?);
         Ok(Self {
             base,
-            root: Directory { fd, path: PathBuf::new(), is_new: false },
+            root: Directory { handle, path: PathBuf::new(), is_new: false },
             owner,
             follow_links,
             prefix: temporary_name(),
@@ -100,6 +96,17 @@ impl Staging {
         self.base.join(&directory.path)
     }
 
+    /// Tries whether the directory of `path` takes names that differ only in case for one name.
+    pub fn ignores_case(&mut self, path: &Path) -> io::Result<bool> {
+        let (parent, _) = split(path);
+        let directory = self.enter(parent)?.handle;
+        let probe = OsString::from(format!("{}-case", self.prefix));
+        directory.open_file(&probe, Access::Create)?;
+        let found = directory.kind(&probe.to_ascii_uppercase());
+        directory.remove(&probe)?;
+        Ok(found?.is_some())
+    }
+
     /// Adds a directory, or merges with an existing one.
     pub fn add_directory(&mut self, path: &Path, attributes: Attributes) -> io::Result<()> {
         let directory = self.enter(path)?;
@@ -108,18 +115,14 @@ impl Staging {
             return Ok(());
         }
         self.track(&directory.path)?;
-        let found = fstat(&*directory.fd)?;
-        let user = geteuid();
-        if !user.is_root() && found.st_uid == user.as_raw() && found.st_mode & OWNER_ALL != OWNER_ALL {
-            fs::set_permissions(
-                self.absolute(&directory),
-                Permissions::from_mode(found.st_mode | OWNER_ALL),
-            )?;
-            self.unlocked.insert(directory.path.clone(), found.st_mode);
+        let Some((found, user)) = directory.handle.ownership()?.zip(effective_user()) else { return Ok(()) };
+        if user != ROOT && found.uid == user && found.mode & OWNER_ALL != OWNER_ALL {
+            set_directory_mode(&self.absolute(&directory), found.mode | OWNER_ALL)?;
+            self.unlocked.insert(directory.path.clone(), found.mode);
         }
         // A copy that merely passes through /home or /tmp must not lock their users out.
-        let new_uid = attributes.owner.map_or(user.as_raw(), |owner| owner.uid);
-        let is_own = found.st_uid == new_uid && found.st_mode & STICKY == 0;
+        let new_uid = attributes.owner.map_or(user, |owner| owner.uid);
+        let is_own = found.uid == new_uid && found.mode & STICKY == 0;
         if directory.path == path && (is_own || self.owner == Owner::Recorded) {
             let owner = attributes.owner.filter(|_| self.owner == Owner::Recorded);
             self.merged_directories.insert(directory.path, Attributes { owner, ..attributes });
@@ -133,15 +136,13 @@ impl Staging {
         let directory = self.enter(parent)?;
         let name = match self.new_name(&directory, name) {
             Some(name) => name,
-            None if status(&directory, name)?.is_some_and(|found| kind(&found).is_dir()) => {
-                return Err(Errno::ISDIR.into());
-            }
+            None if directory.handle.kind(name)? == Some(Kind::Directory) => return Err(is_directory_error()),
             None => self.stage(&directory, name)?,
         };
         // If a stream lists a path twice, the later entry wins.
-        match unlinkat(&*directory.fd, &name, AtFlags::empty()) {
-            Ok(()) | Err(Errno::NOENT) => Ok(Location { directory, name }),
-            Err(error) => Err(error.into()),
+        match directory.handle.remove(&name) {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
+            _ => Ok(Location { directory, name }),
         }
     }
 
@@ -210,8 +211,8 @@ impl Staging {
     fn step(&mut self, parent: &Directory, name: &OsStr) -> io::Result<Directory> {
         let name = match self.new_name(parent, name) {
             Some(name) => name,
-            None => match status(parent, name)? {
-                Some(found) if kind(&found).is_symlink() => return self.follow(parent, name),
+            None => match parent.handle.kind(name)? {
+                Some(Kind::Link) => return self.follow(parent, name),
                 Some(_) => return child(parent, name, false),
                 None => self.stage(parent, name)?,
             },
@@ -219,8 +220,7 @@ impl Staging {
         let path = parent.path.join(&name);
         if !self.new_directories.contains_key(&path) {
             self.track(&path)?;
-            mkdirat(&*parent.fd, &name, Mode::RWXU)
-                .map_err(|error| if error == Errno::EXIST { Errno::NOTDIR } else { error })?;
+            parent.handle.create_directory(&name)?;
             self.new_directories.insert(path, Attributes::for_implied_directory(self.owner));
         }
         child(parent, &name, true)
@@ -238,7 +238,7 @@ impl Staging {
             _ => error,
         })?;
         let path = target.strip_prefix(&self.base).map_err(|_| refused(" that leaves the destination"))?;
-        Ok(Directory { fd: Rc::new(self.open(path)?), path: path.to_owned(), is_new: false })
+        Ok(Directory { handle: Rc::new(self.open(path)?), path: path.to_owned(), is_new: false })
     }
 
     /// The current name of an entry that belongs to this copy.
@@ -265,13 +265,12 @@ impl Staging {
         Ok(())
     }
 
-    fn open(&self, path: &Path) -> io::Result<OwnedFd> {
-        descend(self.root.fd.try_clone()?, path)
+    fn open(&self, path: &Path) -> io::Result<Handle> {
+        self.root.handle.descend(path)
     }
 
     fn apply(&self, path: &Path, attributes: &Attributes) -> io::Result<()> {
-        let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
-        attributes.apply(&File::from(openat(self.open(path)?, ".", flags, Mode::empty())?))
+        self.open(path)?.apply(attributes)
     }
 
     fn move_of<'a>(&self, path: &'a Path, staged: &'a str) -> io::Result<Move<'a>> {
@@ -281,9 +280,9 @@ impl Staging {
 
     /// Errors are ignored, because nothing more can be done about them.
     fn remove_staged(&mut self) {
-        if !geteuid().is_root() {
+        if effective_user() != Some(ROOT) {
             for path in self.new_directories.keys() {
-                let _ = fs::set_permissions(self.base.join(path), Permissions::from_mode(OWNER_ALL));
+                let _ = set_directory_mode(&self.base.join(path), OWNER_ALL);
             }
         }
         for (path, staged) in std::mem::take(&mut self.staged) {
@@ -297,34 +296,14 @@ impl Drop for Staging {
     fn drop(&mut self) {
         self.remove_staged();
         for (path, mode) in self.unlocked.iter().rev() {
-            let _ = fs::set_permissions(self.base.join(path), Permissions::from_mode(*mode));
+            let _ = set_directory_mode(&self.base.join(path), *mode);
         }
     }
 }
 
-fn directory_flags() -> OFlags {
-    OFlags::PATH | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC
-}
-
-/// Opens a directory below `start` without following any link.
-fn descend(start: OwnedFd, path: &Path) -> io::Result<OwnedFd> {
-    Ok(path.iter().try_fold(start, |fd, name| openat(fd, name, directory_flags(), Mode::empty()))?)
-}
-
 fn child(parent: &Directory, name: &OsStr, is_new: bool) -> io::Result<Directory> {
-    let fd = Rc::new(openat(&*parent.fd, name, directory_flags(), Mode::empty())?);
-    Ok(Directory { fd, path: parent.path.join(name), is_new })
-}
-
-fn status(directory: &Directory, name: &OsStr) -> io::Result<Option<Stat>> {
-    match statat(&*directory.fd, name, AtFlags::SYMLINK_NOFOLLOW) {
-        Err(Errno::NOENT) => Ok(None),
-        other => Ok(Some(other?)),
-    }
-}
-
-fn kind(status: &Stat) -> FileType {
-    FileType::from_raw_mode(status.st_mode)
+    let handle = Rc::new(parent.handle.child(name)?);
+    Ok(Directory { handle, path: parent.path.join(name), is_new })
 }
 
 fn split(path: &Path) -> (&Path, &OsStr) {

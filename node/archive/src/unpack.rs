@@ -4,15 +4,16 @@ use std::cell::Cell;
 use std::ffi::{OsStr, OsString};
 use std::fs::{self, File};
 use std::io::{self, BufWriter, ErrorKind, Read, Write as _};
-use std::os::fd::{AsFd as _, AsRawFd as _};
-use std::os::unix::ffi::OsStrExt as _;
-use std::path::{Component, Path, PathBuf};
+use std::path::{Path, PathBuf};
 
-use rustix::fs::{AtFlags, Mode, OFlags, linkat, openat, statat, symlinkat};
+use sandkeeper_system::os::{from_posix, to_posix};
 use tar::{Archive, Entry, EntryType, Unpacked};
 
 use crate::attributes::{Attributes, Owner};
+use crate::entry::Access;
 use crate::error::ArchiveError;
+use crate::os::apply;
+use crate::spellings::Spellings;
 use crate::staging::{Location, Staging};
 
 /// The most bytes of headers for one entry. The tar crate keeps long names and sparse maps in memory.
@@ -45,6 +46,8 @@ pub struct UnpackOptions {
     pub follow_links: bool,
     /// Reject entries outside the top-level entry of this name.
     pub only: Option<OsString>,
+    /// Fail if two names differ only in case and the destination ignores case. Otherwise the later file wins.
+    pub refuse_case_collisions: bool,
 }
 
 /// Extracts a stream for the current user. It follows existing links that stay inside the destination.
@@ -65,7 +68,8 @@ pub fn unpack_with(stream: impl Read, place: Place<'_>, options: &UnpackOptions)
     let (directory, rename) = destination(place).map_err(ArchiveError::cannot("write to", path))?;
     let staging = Staging::new(directory, options.owner, options.follow_links);
     let staging = staging.map_err(ArchiveError::cannot("write to", path))?;
-    let mut extractor = Extractor { staging, options, rename, top: None };
+    let spellings = options.refuse_case_collisions.then(Spellings::default);
+    let mut extractor = Extractor { staging, options, rename, top: None, spellings };
     let allowance = Cell::new(MAX_HEADER_BYTES);
     let mut archive = Archive::new(Source { stream, allowance: &allowance });
     for entry in archive.entries().map_err(ArchiveError::unreadable_stream)? {
@@ -73,7 +77,8 @@ pub fn unpack_with(stream: impl Read, place: Place<'_>, options: &UnpackOptions)
         // The limit is for headers. Content is not kept in memory.
         allowance.set(u64::MAX);
         let name = name_of(&entry).map_err(ArchiveError::unreadable_stream)?;
-        extractor.extract(&mut entry, &name).map_err(ArchiveError::cannot("write", &name))?;
+        let shown = String::from_utf8_lossy(&name);
+        extractor.extract(&mut entry, &name).map_err(ArchiveError::cannot("write", Path::new(&*shown)))?;
         allowance.set(MAX_HEADER_BYTES);
     }
     // The sender may still report a failure after the end marker.
@@ -91,7 +96,7 @@ fn destination(place: Place<'_>) -> io::Result<(&Path, Option<&OsStr>)> {
         return Ok((path, None));
     }
     let missing = |path: &Path| io::Error::other(format!("there is no directory {}", path.display()));
-    let text = path.as_os_str().as_bytes();
+    let text = to_posix(path);
     let needs_directory = matches!(place, Place::Into(_)) || text.ends_with(b"/") || text.ends_with(b"/.");
     let name = path.file_name().filter(|_| !needs_directory).ok_or_else(|| missing(path))?;
     let parent = path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
@@ -106,12 +111,17 @@ fn destination(place: Place<'_>) -> io::Result<(&Path, Option<&OsStr>)> {
     Ok((parent, Some(name)))
 }
 
-fn name_of(entry: &Entry<'_, impl Read>) -> io::Result<PathBuf> {
+fn name_of(entry: &Entry<'_, impl Read>) -> io::Result<Vec<u8>> {
     let name = entry.path_bytes();
     if name.len() > MAX_NAME_BYTES {
         return Err(io::Error::other(format!("an entry's name is longer than {MAX_NAME_BYTES} bytes")));
     }
-    Ok(OsStr::from_bytes(&name).into())
+    Ok(name.into_owned())
+}
+
+/// The names in a path of the stream. Windows would divide some of them further, so they stay bytes until they are checked.
+fn parts_of(path: &[u8]) -> Vec<&[u8]> {
+    path.split(|byte| *byte == b'/').filter(|part| !matches!(*part, b"" | b".")).collect()
 }
 
 fn not_one_entry() -> io::Error {
@@ -124,18 +134,21 @@ struct Extractor<'a> {
     /// The new name of the top-level entry.
     rename: Option<&'a OsStr>,
     /// The name of that entry in the stream. It is empty for `.`.
-    top: Option<PathBuf>,
+    top: Option<Vec<u8>>,
+    /// `None`: collisions are allowed.
+    spellings: Option<Spellings>,
 }
 
 impl Extractor<'_> {
-    fn extract(&mut self, entry: &mut Entry<'_, impl Read>, name: &Path) -> io::Result<()> {
+    fn extract(&mut self, entry: &mut Entry<'_, impl Read>, name: &[u8]) -> io::Result<()> {
         let kind = entry.header().entry_type();
         if matches!(kind, EntryType::Fifo | EntryType::Char | EntryType::Block | EntryType::XGlobalHeader) {
             return Ok(());
         }
         let path = self.path_of(name)?;
+        self.check_spelling(&path)?;
         // Old archives mark a directory only with a trailing slash.
-        let is_directory = kind.is_dir() || (kind.is_file() && name.as_os_str().as_bytes().ends_with(b"/"));
+        let is_directory = kind.is_dir() || (kind.is_file() && name.ends_with(b"/"));
         let mode_mask = match (self.options.keep_setuid, is_directory) {
             (true, _) => 0o7777,
             (false, true) => 0o3777,
@@ -148,8 +161,7 @@ impl Extractor<'_> {
             _ if is_directory => self.staging.add_directory(&path, attributes),
             EntryType::Symlink => {
                 let Location { directory, name } = self.staging.add_file(&path)?;
-                symlinkat(link_target(entry)?, &*directory.fd, &name)?;
-                attributes.apply_to_link(directory.fd.as_fd(), &name)
+                directory.handle.create_symlink(&name, &link_target(entry)?, &attributes)
             }
             EntryType::Link => {
                 let first = self.path_of(&link_target(entry)?)?;
@@ -157,29 +169,47 @@ impl Extractor<'_> {
                 // GNU tar stores a file that is named twice as a link to itself.
                 if first != path {
                     let Location { directory: to, name } = self.staging.add_file(&path)?;
-                    linkat(&*from.fd, &first_name, &*to.fd, &name, AtFlags::empty())?;
+                    from.handle.hard_link(&first_name, &to.handle, &name)?;
                 }
                 Ok(())
             }
-            EntryType::GNUSparse => attributes.apply(&self.write_sparse(entry, &path)?),
-            EntryType::Regular | EntryType::Continuous => attributes.apply(&self.write(entry, &path)?),
+            EntryType::GNUSparse => apply(&attributes, &self.write_sparse(entry, &path)?),
+            EntryType::Regular | EntryType::Continuous => apply(&attributes, &self.write(entry, &path)?),
             _ => Err(io::Error::other("its type is not supported")),
         }
     }
 
+    fn check_spelling(&mut self, path: &Path) -> io::Result<()> {
+        let Some(spellings) = &mut self.spellings else { return Ok(()) };
+        let is_distinct = spellings.insert(path);
+        let collides = !is_distinct && self.staging.ignores_case(path)?;
+        if collides {
+            return Err(io::Error::other(
+                "another name in the copy differs from it only in case or Unicode form, which the destination ignores",
+            ));
+        }
+        Ok(())
+    }
+
     /// Converts a name in the stream to a path relative to the destination.
-    fn path_of(&mut self, name: &Path) -> io::Result<PathBuf> {
-        if name.components().any(|part| part == Component::ParentDir) {
+    fn path_of(&mut self, name: &[u8]) -> io::Result<PathBuf> {
+        let parts = parts_of(name);
+        if parts.contains(&&b".."[..]) {
             return Err(io::Error::other("its path leads outside the destination"));
         }
-        let path: PathBuf = name.components().filter(|part| matches!(part, Component::Normal(_))).collect();
-        if self.options.only.as_ref().is_some_and(|only| !path.starts_with(only)) {
+        let only = self.options.only.as_ref().map(|only| only.as_encoded_bytes());
+        if only.is_some_and(|only| !parts.starts_with(&parts_of(only))) {
             return Err(io::Error::other("it is not one of the requested files"));
         }
-        let Some(rename) = self.rename else { return Ok(path) };
-        let top = self.top.get_or_insert_with(|| path.iter().take(1).collect());
-        let rest = path.strip_prefix(top).map_err(|_| not_one_entry())?;
-        Ok([rename].into_iter().chain(rest).collect())
+        let path = match self.rename {
+            None => parts.join(&b'/'),
+            Some(rename) => {
+                let top = self.top.get_or_insert_with(|| parts.first().map_or_default(|top| top.to_vec()));
+                let rest = parts.strip_prefix(&parts_of(top)[..]).ok_or_else(not_one_entry)?;
+                [&[rename.as_encoded_bytes()], rest].concat().join(&b'/')
+            }
+        };
+        from_posix(&path).map(Path::to_owned)
     }
 
     fn write(&mut self, entry: &mut Entry<'_, impl Read>, path: &Path) -> io::Result<File> {
@@ -194,8 +224,7 @@ impl Extractor<'_> {
             return Err(io::Error::other("sparse files need the GNU tar format; use `tar --format=gnu`"));
         }
         let Location { directory, name } = self.staging.add_file(path)?;
-        let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
-        let file = File::from(openat(&*directory.fd, &name, flags, Mode::RUSR | Mode::WUSR)?);
+        let file = directory.handle.open_file(&name, Access::Create)?;
         let mut writer = BufWriter::with_capacity(entry.size().min(WRITE_BYTES) as usize, &file);
         io::copy(entry, &mut writer)?;
         writer.flush()?;
@@ -206,22 +235,21 @@ impl Extractor<'_> {
     /// Only the tar crate knows where the holes are, and it creates files by path.
     fn write_sparse(&mut self, entry: &mut Entry<'_, impl Read>, path: &Path) -> io::Result<File> {
         let Location { directory, name } = self.staging.add_file(path)?;
-        let by_descriptor = PathBuf::from(format!("/proc/self/fd/{}", directory.fd.as_raw_fd()));
-        let parent = if by_descriptor.is_dir() { by_descriptor } else { self.staging.absolute(&directory) };
+        let parent = directory.handle.stable_path().unwrap_or_else(|| self.staging.absolute(&directory));
         let unpacked = entry.unpack(parent.join(&name)).map_err(|error| {
             // The crate's own message names only the temporary file.
             let cause = std::error::Error::source(&error).map(ToString::to_string);
             cause.map_or(error, io::Error::other)
         })?;
         // Without /proc, somebody could have redirected the path meanwhile.
-        statat(&*directory.fd, &name, AtFlags::SYMLINK_NOFOLLOW)?;
+        directory.handle.kind(&name)?.ok_or(ErrorKind::NotFound)?;
         let Unpacked::File(file) = unpacked else { return Err(io::Error::other("it is not a file")) };
         Ok(file)
     }
 }
 
-fn link_target(entry: &Entry<'_, impl Read>) -> io::Result<PathBuf> {
-    Ok(entry.link_name()?.ok_or_else(|| io::Error::other("the link has no target"))?.into_owned())
+fn link_target(entry: &Entry<'_, impl Read>) -> io::Result<Vec<u8>> {
+    Ok(entry.link_name_bytes().ok_or_else(|| io::Error::other("the link has no target"))?.into_owned())
 }
 
 /// The stream up to its end marker. The tar crate would accept a stream that stops between two entries.

@@ -181,7 +181,7 @@ pub mod security {
 }
 
 pub mod selector {
-    pub use sandkeeper_control_api::selector::{MAX_SELECTOR_BYTES, Selector, SelectorError, Term, Test};
+    pub use sandkeeper_syntax::selector::{MAX_SELECTOR_BYTES, Selector, SelectorError, Term, Test};
 }
 
 pub mod ssh_key {

@@ -4,7 +4,6 @@
 //! number of gateways can serve one cluster, and a caller may move between them with every request.
 
 mod admission;
-pub mod builtin;
 mod cache;
 mod config;
 mod console;
@@ -14,7 +13,6 @@ mod error;
 mod gateway;
 mod judge;
 mod judge0;
-pub mod languages;
 mod preview;
 mod registry;
 mod request;
@@ -35,3 +33,13 @@ pub use preview::{PREVIEW_HOST_LABEL, check_preview_host};
 pub use server::Monitor;
 pub use ssh::{HostKey, HostKeyError, SshConfig, SshListener};
 pub use tokens::signing::SigningKey;
+
+/// The templates that `sandkeeper template install` builds.
+pub mod builtin {
+    pub use sandkeeper_templates::builtin::{Builtin, STEP_COMMENT, TEMPLATES, find, keep_settings};
+}
+
+/// The judge's languages.
+pub mod languages {
+    pub use sandkeeper_templates::languages::{Language, Languages};
+}

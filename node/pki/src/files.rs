@@ -1,11 +1,10 @@
 //! The files of a TLS directory. The first three are named as in a Kubernetes TLS secret.
 
-use std::fs::{DirBuilder, File};
+use std::fs::File;
 use std::io::{self, Read as _};
-use std::os::unix::fs::DirBuilderExt as _;
 use std::path::Path;
 
-use sandkeeper_system::Replacement;
+use sandkeeper_system::{Replacement, os};
 
 use crate::error::Error;
 
@@ -29,7 +28,7 @@ const MAX_FILE_BYTES: u64 = 1024 * 1024;
 
 /// Creates a directory and its missing parents with mode 0700.
 pub fn create_dir(dir: &Path) -> Result<(), Error> {
-    DirBuilder::new().recursive(true).mode(0o700).create(dir).map_err(failed("create", dir))
+    os::create_private_dir(dir).map_err(failed("create", dir))
 }
 
 /// Replaces a file atomically and durably, with mode 0600. Creates the directory if it is missing.

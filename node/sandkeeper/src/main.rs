@@ -3,6 +3,7 @@
 use std::process::ExitCode;
 
 /// See `docs/develop/decisions/030-mimalloc.md`.
+#[cfg(target_os = "linux")]
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 

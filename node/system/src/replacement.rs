@@ -6,13 +6,15 @@ use std::path::{Path, PathBuf};
 
 use tempfile::NamedTempFile;
 
+use crate::os::Directory;
+
 /// The next version of a file. A reader, also after a power cut, sees the old content or the new one.
 ///
 /// Only its owner can read it, unless that is changed through [`Self::file`]. Dropping it leaves the old file as it was.
 #[derive(Debug)]
 pub struct Replacement {
     path: PathBuf,
-    directory: File,
+    directory: Directory,
     temporary: NamedTempFile,
 }
 
@@ -22,7 +24,7 @@ impl Replacement {
         let path = std::path::absolute(path)?;
         let parent =
             path.parent().ok_or_else(|| io::Error::new(ErrorKind::InvalidInput, "it has no directory"))?;
-        let directory = File::open(parent)?;
+        let directory = Directory::open(parent)?;
         let temporary = NamedTempFile::new_in(parent)?;
         Ok(Self { path, directory, temporary })
     }
@@ -38,7 +40,7 @@ impl Replacement {
         self.file().sync_all()?;
         self.temporary.persist(&self.path)?;
         // The rename is durable only once the directory is.
-        self.directory.sync_all()
+        self.directory.sync()
     }
 }
 

@@ -7,6 +7,7 @@
 pub mod capabilities;
 pub mod fields;
 pub mod labels;
+pub mod limits;
 pub mod nanos;
 pub mod ports;
 pub mod previews;

@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
 use std::path::Path;
 
+pub use sandkeeper_vocabulary::limits::{MAX_DURATION_NANOS, MAX_LABELS, MAX_SSH_COMMENT_BYTES};
 use sandkeeper_vocabulary::nanos::{DAY, HOUR, MILLISECOND, SECOND};
 use smol_str::SmolStr;
 
@@ -28,8 +29,6 @@ use crate::volume::HOME_PATH;
 pub const MAX_ENVS: usize = 128;
 /// The maximum total size of the environment in bytes. It is below the execve(2) limit, and bounds the log.
 pub const MAX_ENV_BYTES: usize = 64 * 1024;
-/// The most labels of a sandbox or an agent, terms of a selector, and features or runtime classes of an agent.
-pub const MAX_LABELS: usize = 64;
 /// The most bytes of a label's key or value.
 pub const MAX_LABEL_TEXT_BYTES: usize = 256;
 /// The most elements of command and args together.
@@ -84,8 +83,6 @@ pub const MAX_STREAM_CLIENTS: usize = 10_000;
 /// The most acknowledged responses that one create prunes. It exceeds the one that the create adds, so the backlog
 /// shrinks. It is small, so an entry of thousands of creates applies in milliseconds.
 pub(crate) const FORGOTTEN_PER_CREATE: usize = 16;
-/// The maximum TTL, capacity timeout and request retention, in nanoseconds: ten years.
-pub const MAX_DURATION_NANOS: i64 = 10 * 365 * DAY;
 /// The maximum start timeout, in nanoseconds: one day. A slower start has hung.
 pub const MAX_START_TIMEOUT_NANOS: i64 = DAY;
 /// The maximum termination grace period, in nanoseconds: one hour. A terminating sandbox holds its allocation.
@@ -155,8 +152,6 @@ pub const MAX_SSH_KEYS: usize = 100_000;
 pub const MAX_SSH_KEYS_PER_NAMESPACE: usize = 256;
 /// Namespaces that SSH keys have signed up for. Unknown users can take only a tenth of the keys and quotas.
 pub const MAX_SSH_SIGNUPS: usize = 10_000;
-/// The bytes of an SSH key's comment.
-pub const MAX_SSH_COMMENT_BYTES: usize = 256;
 /// Templates. The leader checks each of them five times a second.
 pub const MAX_TEMPLATES: usize = 16_384;
 /// The templates of a namespace, for callers who are limited to it. Evaluation tools build one for each task.

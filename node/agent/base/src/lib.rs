@@ -14,7 +14,6 @@
 pub mod apparmor;
 pub mod boottime;
 pub mod capacity;
-pub mod causes;
 pub mod ended;
 pub mod errors;
 pub mod files;
@@ -30,3 +29,5 @@ pub mod overlay;
 pub mod spec;
 pub mod table;
 pub mod userns;
+
+pub use sandkeeper_system::causes;

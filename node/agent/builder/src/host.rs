@@ -4,7 +4,7 @@ use std::fs::File;
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
-use serde::{Deserialize, Serialize};
+use sandkeeper_dockerfile::references::{Descriptor, Repository};
 
 /// The services of an agent for one build in one namespace.
 ///
@@ -71,38 +71,6 @@ pub trait Host: Sync {
     fn was_done(&self, _part: &str) -> bool {
         false
     }
-}
-
-/// A commit of a Git repository.
-#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize)]
-#[non_exhaustive]
-pub struct Repository {
-    /// An `http`, `https` or `git` URL, which may contain a login.
-    pub url: String,
-    /// A branch, a tag, a full reference or a commit's hash. Empty means the default branch.
-    pub reference: String,
-    /// Whether its submodules are checked out too.
-    pub submodules: bool,
-}
-
-impl Repository {
-    /// Whether the reference is a commit's full hash.
-    pub fn names_commit(&self) -> bool {
-        matches!(self.reference.len(), 40 | 64)
-            && self.reference.bytes().all(|digit| digit.is_ascii_hexdigit())
-    }
-}
-
-/// A reference to a blob, as in an OCI manifest.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase")]
-pub struct Descriptor {
-    /// An OCI or Docker media type.
-    pub media_type: String,
-    /// For example `sha256:...`.
-    pub digest: String,
-    /// In bytes.
-    pub size: u64,
 }
 
 /// An unpacked image for the host's platform.

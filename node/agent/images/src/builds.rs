@@ -8,12 +8,14 @@ use std::sync::Arc;
 use sandkeeper_agent_base::causes::with_causes;
 use sandkeeper_builder::exact::Content;
 use sandkeeper_builder::{BaseImage, Cache, Descriptor, Log};
+use sandkeeper_image_format::credentials::LOGIN_ADVICE;
 use sandkeeper_proto::v1;
 use sandkeeper_volumes::disk_space::Level;
 
 use super::disk_space::Urgency;
 use super::pull::{Request, final_error};
-use super::registry::{LOGIN_ADVICE, Registry};
+use super::registry::Registry;
+use super::scope::Scope;
 use super::store::{Store, is_evictable, local};
 use super::{Image, ImageError, ImageName, Images, Layers, Progress, REPORT_INTERVAL};
 use crate::cluster_client::ClusterClient;
@@ -187,7 +189,7 @@ impl BuildStore {
             let blobs = image.layers.iter().map(|layer| store.blob_path(&layer.digest)).collect();
             Ok(Base { name, image, blobs, _layers: unpacked })
         };
-        self.store.scoped(image.name.scope()).run(open).await
+        self.store.scoped(Scope::for_image(&image.name)).run(open).await
     }
 
     /// The root file system of an image without files. Blocks.

@@ -8,11 +8,11 @@ use std::time::Duration;
 use containerd_api::services::events::v1::SubscribeRequest;
 use containerd_api::services::images::v1::Image as Record;
 use futures::{StreamExt, TryStreamExt, stream};
+use sandkeeper_image_format::manifest::digest;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tonic::Response;
 
-use super::manifest::digest;
 use super::store::{Store, local};
 use super::{ContainerdFault, ImageError, ImageName, Images};
 

@@ -19,18 +19,12 @@
     reason = "only sibling crates use what is not re-exported"
 )]
 
-mod archive;
 mod builds;
 pub mod cluster_client;
 mod disk_space;
-mod error;
-#[cfg(test)]
-mod fuzz;
 mod heartbeat_list;
-mod manifest;
-mod name;
+mod import;
 mod prefetch;
-mod progress;
 mod pull;
 mod records;
 mod registry;
@@ -47,23 +41,24 @@ use std::path::Path;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-pub use archive::{SavedBlob, SavedImages};
 pub use builds::{Base, BuildStore};
 use containerd_api::Client;
-pub use error::{ContainerdFault, FormatError, ImageError};
 pub use heartbeat_list::ImageList;
 use jiff::SignedDuration;
-pub use manifest::{digest, digest_of};
-pub use name::ImageName;
 use oci_spec::image::ImageConfiguration;
 use parking_lot::Mutex;
-pub use progress::{Progress, Stage};
 pub use records::ListedImage;
-pub use registry::{InvalidMirror, Mirror, RegistryConfig, docker_login, stored_login};
-pub use resolve::parse_configuration;
+pub use registry::{InvalidMirror, Mirror, RegistryConfig};
 pub use root::RootImages;
 use sandkeeper_agent_base::metrics::{Outcome, Timer};
 use sandkeeper_agent_base::userns::IdMap;
+pub use sandkeeper_image_format::archive::{SavedBlob, SavedImages};
+pub use sandkeeper_image_format::configuration::parse_configuration;
+pub use sandkeeper_image_format::credentials::{docker_login, stored_login};
+pub use sandkeeper_image_format::error::{ContainerdFault, FormatError, ImageError};
+pub use sandkeeper_image_format::manifest::{digest, digest_of};
+pub use sandkeeper_image_format::name::ImageName;
+pub use sandkeeper_image_format::progress::{Progress, Stage};
 use sandkeeper_proto::v1;
 use sandkeeper_volumes::Reserve;
 pub use store::containerd::{UNPACK, containers, prepare_snapshot, writable_layer};

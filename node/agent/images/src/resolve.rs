@@ -3,23 +3,18 @@
 use std::sync::Arc;
 
 use containerd_api::types::Descriptor;
-use oci_spec::image::{Digest, ImageConfiguration, ImageManifest};
-use sandkeeper_vocabulary::labels;
-use serde_json::{Value, json};
+use oci_spec::image::{ImageConfiguration, ImageManifest};
+use sandkeeper_image_format::configuration::parse_configuration;
+use sandkeeper_image_format::error::FormatError;
+use sandkeeper_image_format::manifest::platform::{Machine, Search};
+use sandkeeper_image_format::manifest::{self, Document};
 
-use super::error::FormatError;
-use super::manifest::platform::{Machine, Search};
-use super::manifest::{self, Document};
 use super::scope::Scope;
 use super::store::{Layer, Store};
 use super::{Image, ImageError, ImageName, Inner};
 
 /// The most cached images. Reading one again takes a millisecond.
 const MAX_CACHED: usize = 256;
-/// The largest configuration that is used, in bytes. Typical ones have about 10 KiB.
-const MAX_CONFIGURATION_BYTES: u64 = 1 << 20;
-/// The most layers of an image. overlayfs mounts no more.
-const MAX_LAYERS: usize = 500;
 
 /// An image for this platform. The store has at least its manifest and configuration.
 #[derive(Debug)]
@@ -78,7 +73,7 @@ impl Inner {
         name: &ImageName,
         digest: &str,
     ) -> Result<Option<Arc<Resolved>>, ImageError> {
-        let key = name.scope().key(digest);
+        let key = Scope::for_image(name).key(digest);
         if let Some(resolved) = self.resolved.lock().get(&key).cloned() {
             return Ok(Some(resolved));
         }
@@ -111,7 +106,7 @@ impl Inner {
             } else {
                 incomplete = true;
             }
-            digest = match search.next() {
+            digest = match search.next_digest() {
                 Ok(next) => next,
                 Err(_) if incomplete => return Ok(None),
                 Err(error) => return Err(unusable(error)),
@@ -128,7 +123,7 @@ impl Inner {
         };
         let config = parse_configuration(&config, manifest.layers().len()).map_err(unusable)?;
         let diff_ids = config.rootfs().diff_ids();
-        let scope = name.scope();
+        let scope = Scope::for_image(name);
         let layers = manifest.layers().iter().zip(diff_ids).zip(manifest::chain_ids(&config));
         let layers = layers.map(|((blob, diff_id), chain_id)| Layer {
             blob: Descriptor {
@@ -143,49 +138,6 @@ impl Inner {
         let layers = layers.collect();
         Ok(Some(Resolved { scope, digest: digest.to_owned(), config_digest, config, layers }))
     }
-}
-
-/// Parses the configuration of an image whose manifest has `listed` layers. The error says why no agent can run it.
-pub fn parse_configuration(bytes: &[u8], listed: usize) -> Result<ImageConfiguration, FormatError> {
-    check_configuration(bytes.len() as u64)?;
-    let mut config: ImageConfiguration = serde_json::from_slice(bytes)
-        .map_err(|error| FormatError(format!("cannot parse the image configuration: {error}")))?;
-    let diff_ids = config.rootfs().diff_ids();
-    if diff_ids.len() != listed {
-        return Err(FormatError(format!(
-            "the manifest lists {listed} layers, but the configuration lists {}",
-            diff_ids.len()
-        )));
-    }
-    if listed > MAX_LAYERS {
-        return Err(FormatError(format!("the image has {listed} layers (limit {MAX_LAYERS})")));
-    }
-    // The first one becomes the key of a layer.
-    if diff_ids.iter().any(|id| id.parse::<Digest>().is_err()) {
-        return Err(FormatError("the configuration lists a layer with an invalid digest".to_owned()));
-    }
-    keep_docker_fields(&mut config, bytes);
-    Ok(config)
-}
-
-/// See [`labels::DOCKER_FIELDS`].
-fn keep_docker_fields(image: &mut ImageConfiguration, bytes: &[u8]) {
-    let Some(mut config) = image.config().clone() else { return };
-    let document: Value = serde_json::from_slice(bytes).unwrap_or_default();
-    let fields =
-        json!({ "Healthcheck": document["config"]["Healthcheck"], "Shell": document["config"]["Shell"] });
-    config.labels_mut().get_or_insert_default().insert(labels::DOCKER_FIELDS.to_owned(), fields.to_string());
-    image.set_config(Some(config));
-}
-
-/// Checks the size of a configuration, whose content goes into the container's record.
-pub(super) fn check_configuration(bytes: u64) -> Result<(), FormatError> {
-    if bytes > MAX_CONFIGURATION_BYTES {
-        return Err(FormatError(format!(
-            "the image configuration has {bytes} bytes (limit {MAX_CONFIGURATION_BYTES})"
-        )));
-    }
-    Ok(())
 }
 
 impl Store {

@@ -6,9 +6,9 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
+use sandkeeper_image_format::manifest::digest;
+use sandkeeper_image_format::name::ImageName;
 use sandkeeper_vocabulary::labels::SCOPE_PREFIX;
-
-use super::manifest::digest;
 
 /// Whose content a store reads and writes. The default is the public scope.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
@@ -18,6 +18,10 @@ impl Scope {
     /// A namespace is represented by 128 bits of its hash, which suit file names and labels.
     pub(super) fn for_namespace(namespace: &str) -> Self {
         Self(Some(digest(namespace.as_bytes())["sha256:".len()..][..32].into()))
+    }
+
+    pub(super) fn for_image(name: &ImageName) -> Self {
+        name.owner().map_or_default(Self::for_namespace)
     }
 
     pub(super) fn is_public(&self) -> bool {

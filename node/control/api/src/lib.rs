@@ -11,7 +11,6 @@
 mod access;
 pub mod agents;
 mod limits;
-pub mod selector;
 pub mod services;
 pub mod ssh_key;
 

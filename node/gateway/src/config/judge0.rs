@@ -5,9 +5,8 @@ use std::num::NonZeroU16;
 use std::str::FromStr;
 use std::time::Duration;
 
+use sandkeeper_templates::languages::Languages;
 use url::{Host, Url};
-
-use crate::languages::Languages;
 
 /// The settings of the routes under `/judge0`.
 #[derive(Clone, Debug)]

@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::languages::{Language, Languages};
+use sandkeeper_templates::languages::{Language, Languages};
 
 const MULTI_FILE: u32 = 89;
 /// C, C++, Java and Python: their ids in Extra CE, and in CE.

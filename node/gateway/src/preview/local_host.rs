@@ -3,10 +3,9 @@
 //! Architecture invariant: only the preview's own origin becomes the presented one. A request from any other origin never
 //! looks like one from the server's own pages.
 
-use std::net::Ipv6Addr;
-
 use axum::http::header::{HOST, LOCATION, ORIGIN, REFERER};
 use axum::http::{HeaderMap, HeaderName, HeaderValue};
+use sandkeeper_syntax::preview_host;
 use url::{Position, Url};
 
 use super::headers::{FORWARDED_HOST, FORWARDED_PROTO, Origin};
@@ -14,17 +13,13 @@ use super::sharing::Sender;
 
 /// The label with the host that a sandbox's previews present, such as `localhost` or `localhost:${PORT}`.
 pub const PREVIEW_HOST_LABEL: &str = sandkeeper_vocabulary::labels::PREVIEW_HOST;
-/// Stands for the preview's port.
-const PORT: &str = "${PORT}";
-/// The limit of a label's value.
-const MAX_BYTES: usize = 256;
 
 /// Checks a value of [`PREVIEW_HOST_LABEL`].
 ///
 /// # Errors
 /// What the value must be.
 pub fn check_preview_host(value: &str) -> Result<(), &'static str> {
-    LocalHost::new(value, u16::MAX).map(drop)
+    preview_host::check(value)
 }
 
 /// The host that one port's server sees.
@@ -36,18 +31,10 @@ pub(super) struct LocalHost {
 
 impl LocalHost {
     pub(super) fn new(label: &str, port: u16) -> Result<Self, &'static str> {
-        let text = label.replace(PORT, &port.to_string()).to_ascii_lowercase();
-        let with_port =
-            text.rsplit_once(':').filter(|(_, port)| port.parse::<u16>().is_ok_and(|port| port > 0));
-        let name = with_port.map_or(text.as_str(), |(name, _)| name);
-        let is_name = match name.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')) {
-            Some(address) => address.parse::<Ipv6Addr>().is_ok(),
-            None => name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte)),
-        };
-        let url = Url::parse(&format!("http://{text}")).ok().filter(|_| is_name && label.len() <= MAX_BYTES);
-        url.zip(HeaderValue::from_str(&text).ok())
-            .map(|(url, host)| Self { host, url })
-            .ok_or("must be a host name with an optional port, such as localhost or localhost:${PORT}")
+        let url = preview_host::parse(label, port)?;
+        let host = HeaderValue::from_str(&preview_host::for_port(label, port))
+            .map_err(|_| preview_host::EXPECTED)?;
+        Ok(Self { host, url })
     }
 
     /// Rewrites the headers that [`super::headers::for_application`] has prepared.
@@ -137,7 +124,7 @@ mod tests {
         {
             assert!(check_preview_host(bad).is_err(), "{bad}");
         }
-        assert!(check_preview_host(&"a".repeat(MAX_BYTES + 1)).is_err());
+        assert!(check_preview_host(&"a".repeat(257)).is_err());
     }
 
     #[test]

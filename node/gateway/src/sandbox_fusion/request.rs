@@ -6,11 +6,11 @@ use std::time::Duration;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use sandkeeper_client::{split_template, v1};
+use sandkeeper_templates::languages::Language;
 use serde::Deserialize;
 
 use crate::config::Judge0Config;
 use crate::error::ApiError;
-use crate::languages::Language;
 
 /// Selects these jobs in lists.
 const TAG: &str = "run_code";

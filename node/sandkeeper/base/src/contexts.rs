@@ -1,14 +1,14 @@
 //! The contexts file, in which `sandkeeper login` keeps the servers and credentials of clusters. Every function blocks.
 
 use std::collections::BTreeMap;
-use std::fs::{self, DirBuilder, File, TryLockError};
-use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, fchown};
+use std::fs::{self, File, TryLockError};
 use std::path::{self, Path, PathBuf};
 use std::time::{Duration, Instant};
 use std::{env, thread};
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use sandkeeper_system::Replacement;
+use sandkeeper_system::os::{self, Directory};
 use serde::{Deserialize, Serialize};
 
 use crate::{output, suggest, text_file};
@@ -54,7 +54,7 @@ impl Contexts {
         let Some(path) = path() else { return Ok(Self::default()) };
         let found = Self::read(&path)?;
         let has_token = found.contexts.values().any(|saved| saved.token.is_some());
-        if has_token && path.metadata().is_ok_and(|file| file.mode() & 0o077 != 0) {
+        if has_token && path.metadata().is_ok_and(|file| os::is_shared(&file)) {
             output::warning(&format!(
                 "other users can access the tokens in {}; set its mode to 600",
                 path.display()
@@ -117,27 +117,23 @@ impl Contexts {
         );
         let replacement = Replacement::begin(path)?;
         if let Ok(old) = path.metadata() {
-            fchown(replacement.file(), Some(old.uid()), None).context("cannot keep its owner")?;
+            os::copy_user(replacement.file(), &old).context("cannot keep its owner")?;
         }
         Ok(replacement.commit(text.as_bytes())?)
     }
 }
 
 fn path() -> Option<PathBuf> {
-    let variable = |name| env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from);
-    let directory = |name| variable(name).filter(|path| path.is_absolute());
-    variable(FILE_VARIABLE).or_else(|| {
-        let config = directory("XDG_CONFIG_HOME").or_else(|| Some(directory("HOME")?.join(".config")))?;
-        Some(config.join("sandkeeper/contexts.toml"))
-    })
+    let named = env::var_os(FILE_VARIABLE).filter(|value| !value.is_empty()).map(PathBuf::from);
+    named.or_else(|| Some(os::config_dir()?.join("sandkeeper").join("contexts.toml")))
 }
 
 /// Creates and locks the file's directory. The file itself cannot hold the lock, because a change replaces it.
 fn lock_directory(file: &Path) -> Result<File> {
     ensure!(!file.exists() || file.is_file(), "it is not a regular file");
     let parent = file.parent().context("it has no directory")?;
-    DirBuilder::new().recursive(true).mode(0o700).create(parent)?;
-    let directory = File::open(parent)?;
+    os::create_private_dir(parent)?;
+    let directory = Directory::open(parent)?.into_lock()?;
     let began = Instant::now();
     loop {
         match directory.try_lock() {

@@ -1,33 +1,64 @@
-//! Ctrl-C and SIGTERM, for commands that must clean up before they exit.
+//! Ctrl-C and other signals, for commands that must clean up before they exit.
 
 use std::io;
 use std::task::Poll;
 
 use anyhow::anyhow;
-use procfs::process::Process;
-use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use crate::error::CliError;
+use crate::os::{self, Listener};
+use crate::signal::Signal;
 
-/// Catches SIGINT and SIGTERM from its creation on, so that they do not kill the process.
+/// Catches signals from its creation on, so that they do not kill the process. It must be created inside a tokio runtime.
 #[derive(Debug)]
-pub struct Interrupt {
-    interrupt: Signal,
-    terminate: Signal,
+pub struct Signals(Vec<(Listener, Signal)>);
+
+impl Signals {
+    pub fn listen(signals: &[Signal]) -> io::Result<Self> {
+        signals
+            .iter()
+            .map(|signal| Ok((Listener::new(*signal)?, *signal)))
+            .collect::<io::Result<_>>()
+            .map(Self)
+    }
+
+    /// Like [`Self::listen`], but a signal that is ignored stays ignored.
+    pub fn listen_unless_ignored(signals: &[Signal]) -> io::Result<Self> {
+        let fatal: Vec<_> = signals.iter().copied().filter(|signal| !os::is_ignored(*signal)).collect();
+        Self::listen(&fatal)
+    }
+
+    /// Waits for one of them.
+    pub async fn received(&mut self) -> Signal {
+        std::future::poll_fn(|context| {
+            let received = self
+                .0
+                .iter_mut()
+                .find_map(|(listener, signal)| listener.poll(context).is_ready().then_some(*signal));
+            received.map_or(Poll::Pending, Poll::Ready)
+        })
+        .await
+    }
 }
+
+/// Dies of a signal, as if it had not been caught.
+pub fn die(signal: Signal) -> io::Result<()> {
+    os::die(signal)
+}
+
+/// Catches SIGINT and SIGTERM.
+#[derive(Debug)]
+pub struct Interrupt(Signals);
 
 impl Interrupt {
     /// Must be called inside a tokio runtime.
     pub fn listen() -> io::Result<Self> {
-        Ok(Self { interrupt: signal(SignalKind::interrupt())?, terminate: signal(SignalKind::terminate())? })
+        Signals::listen(&[Signal::Interrupt, Signal::Terminate]).map(Self)
     }
 
     /// Waits for either signal, and returns its number.
     pub async fn received(&mut self) -> u8 {
-        tokio::select! {
-            _ = self.interrupt.recv() => 2,
-            _ = self.terminate.recv() => 15,
-        }
+        self.0.received().await.number()
     }
 
     /// Returns the result of `work`, unless a signal arrives first.
@@ -44,55 +75,22 @@ impl Interrupt {
 
 /// Catches SIGHUP, so that a closed terminal does not kill the process. Under `nohup` it is never reported.
 #[derive(Debug)]
-pub struct Hangup(Option<Signal>);
+pub struct Hangup(Option<Signals>);
 
 impl Hangup {
     /// Must be called inside a tokio runtime.
     pub fn listen() -> io::Result<Self> {
-        let is_ignored = is_ignored(SignalKind::hangup());
+        let is_ignored = os::is_ignored(Signal::Hangup);
         // Always install a handler: children inherit an ignored signal, and `dev`'s sandboxes must receive SIGHUP.
-        let handler = signal(SignalKind::hangup())?;
+        let handler = Signals::listen(&[Signal::Hangup])?;
         Ok(Self((!is_ignored).then_some(handler)))
     }
 
     /// Waits until the terminal is closed.
     pub async fn received(&mut self) {
         match &mut self.0 {
-            Some(signal) => drop(signal.recv().await),
+            Some(handler) => _ = handler.received().await,
             None => std::future::pending().await,
         }
     }
-}
-
-/// Catches signals that would kill the process, so that it can close its tasks first.
-#[derive(Debug)]
-pub struct Fatal(Vec<(Signal, SignalKind)>);
-
-impl Fatal {
-    /// Must be called inside a tokio runtime. A signal that is ignored stays ignored.
-    pub fn listen(kinds: &[SignalKind]) -> io::Result<Self> {
-        let fatal = kinds.iter().filter(|kind| !is_ignored(**kind));
-        fatal.map(|kind| Ok((signal(*kind)?, *kind))).collect::<io::Result<_>>().map(Self)
-    }
-
-    /// Waits for one of them.
-    pub async fn received(&mut self) -> SignalKind {
-        std::future::poll_fn(|cx| {
-            let received =
-                self.0.iter_mut().find_map(|(signal, kind)| signal.poll_recv(cx).is_ready().then_some(*kind));
-            received.map_or(Poll::Pending, Poll::Ready)
-        })
-        .await
-    }
-
-    /// Dies of a signal, as if it had not been caught.
-    pub fn die(kind: SignalKind) -> io::Result<()> {
-        signal_hook::low_level::emulate_default_handler(kind.as_raw_value())
-    }
-}
-
-fn is_ignored(kind: SignalKind) -> bool {
-    let status = Process::myself().and_then(|this| this.status());
-    // Bit 0 of the mask is signal 1.
-    status.is_ok_and(|status| status.sigign & (1 << (kind.as_raw_value() - 1)) != 0)
 }

@@ -7,6 +7,7 @@
 
 #![allow(missing_docs, clippy::missing_panics_doc, reason = "only the command line uses this crate")]
 
+pub mod agents;
 pub mod blocking;
 pub mod context;
 pub mod contexts;
@@ -17,11 +18,13 @@ pub mod error;
 pub mod human;
 pub mod interrupt;
 pub mod json;
+pub mod os;
 pub mod output;
 pub mod parse;
 mod parse_error;
 pub mod redact;
 pub mod roles;
+pub mod signal;
 pub mod suggest;
 pub mod text_file;
 pub mod token_file;

@@ -1,7 +1,7 @@
 //! All printing: results go to standard output, and messages to standard error.
 
 use std::fmt::Write as _;
-use std::io::{self, IsTerminal, Write};
+use std::io::{self, IsTerminal};
 use std::process::ExitCode;
 use std::sync::OnceLock;
 use std::time::Duration;
@@ -17,7 +17,7 @@ use tokio::time::{interval, sleep};
 use crate::document::to_yaml;
 use crate::error::CliError;
 use crate::json::Shown;
-use crate::redact;
+use crate::{os, redact};
 
 /// Progress is reported for work that takes longer than this.
 pub const PROGRESS_AFTER: Duration = Duration::from_secs(2);
@@ -117,18 +117,12 @@ pub fn text(text: &str) -> Result<(), CliError> {
 
 /// Like [`text`], for a text with escape sequences of this program's own.
 pub fn styled(text: &str) -> Result<(), CliError> {
-    let mut out = io::stdout().lock();
-    writeln!(out, "{}", text.trim_end_matches('\n'))?;
-    out.flush()?;
-    Ok(())
+    bytes(format!("{}\n", text.trim_end_matches('\n')).as_bytes())
 }
 
 /// Writes bytes to standard output as they are.
 pub fn bytes(bytes: &[u8]) -> Result<(), CliError> {
-    let mut out = io::stdout().lock();
-    out.write_all(bytes)?;
-    out.flush()?;
-    Ok(())
+    Ok(os::write_stdout(bytes)?)
 }
 
 /// A raw output stream. Writes do not block the runtime, so a slow reader does not break the connection to the
@@ -144,11 +138,15 @@ pub enum Pipe {
 impl Pipe {
     /// Returns when all of `content` is written.
     pub async fn write(self, content: impl AsRef<[u8]> + Send + 'static) -> Result<(), CliError> {
-        let written = try_blocking(move || match self {
-            Self::Stdout => bytes(content.as_ref()),
-            Self::Stderr => Ok(io::stderr().lock().write_all(content.as_ref())?),
-        });
-        written.await.map_err(anyhow::Error::from)?
+        let written = try_blocking(move || self.write_blocking(content.as_ref()));
+        Ok(written.await.map_err(anyhow::Error::from)??)
+    }
+
+    pub fn write_blocking(self, content: &[u8]) -> io::Result<()> {
+        match self {
+            Self::Stdout => os::write_stdout(content),
+            Self::Stderr => os::write_stderr(content),
+        }
     }
 }
 
@@ -170,7 +168,7 @@ pub fn write_line(severity: Severity, text: &str) {
     let line = format!("{text}\n").into_bytes();
     match REDIRECTION.get() {
         Some(write) => write(severity, line),
-        None => drop(io::stderr().write_all(&line)),
+        None => drop(os::write_stderr(&line)),
     }
 }
 

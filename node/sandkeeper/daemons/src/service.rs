@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use clap::Args;
-use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use nix::unistd::{Pid, getppid};
 use sandkeeper_cli_base::error::CliError;
+use sandkeeper_cli_base::os;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::interval;
 use tokio_util::sync::CancellationToken;
@@ -86,11 +86,10 @@ pub fn start(args: &ServiceArgs) -> Result<CancellationToken, CliError> {
     Ok(token)
 }
 
-/// Raises the open file limit from the usual 1,024 to the hard limit. An agent needs two or three files per sandbox. A
-/// control node needs one per agent, and stops if it cannot open a file for its log.
-pub fn allow_open_files() {
-    let limit = Resource::RLIMIT_NOFILE;
-    if let Err(error) = getrlimit(limit).and_then(|(_, most)| setrlimit(limit, most, most)) {
+/// An agent needs two or three files per sandbox. A control node needs one per agent, and stops if it cannot open a file
+/// for its log.
+fn allow_open_files() {
+    if let Err(error) = os::allow_open_files() {
         tracing::warn!(%error, "cannot raise the open file limit; it may be too low for many agents or sandboxes");
     }
 }

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, bail, ensure};
 use sandkeeper_cli_base::output::warning;
+use sandkeeper_system::os::join_posix;
 
 use crate::problem::MAX_TESTS;
 use crate::tree::{MAX_ENTRIES, base_name, extension};
@@ -80,12 +81,12 @@ fn list(root: &Path) -> Result<(Vec<PathBuf>, BTreeSet<PathBuf>)> {
                 continue;
             }
             if starts_with(".") || VALIDATOR_DIRS.iter().any(|known| name == *known) {
-                skipped.insert(directory.join(name));
+                skipped.insert(join_posix(&directory, name));
             } else if !entry.path().is_dir() {
-                files.push(directory.join(name));
+                files.push(join_posix(&directory, name));
             } else if !real.starts_with(entry.path().canonicalize()?) {
                 // A link to an enclosing directory is left out, because it would be a loop.
-                pending.push(directory.join(name));
+                pending.push(join_posix(&directory, name));
             }
         }
     }

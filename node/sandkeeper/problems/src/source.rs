@@ -6,7 +6,7 @@ use std::path::Path;
 use anyhow::{Context as _, Result, ensure};
 use sandkeeper_client::v1;
 
-use crate::tree::{self, Tree, base_name};
+use crate::tree::{self, Tree};
 
 /// The most files of a program.
 pub const MAX_FILES: usize = 1024;
@@ -37,7 +37,8 @@ impl Source {
             let source = Tree::open(path).and_then(|tree| Self::read_in(&tree, ""));
             return Ok(Self { name: name.clone(), ..source.with_context(|| format!("cannot load {name}"))? });
         }
-        Ok(Self { files: vec![tree::load(path, base_name(&name))?], name, ..Self::default() })
+        let target = path.file_name().unwrap_or_default().to_string_lossy();
+        Ok(Self { files: vec![tree::load(path, &target)?], name, ..Self::default() })
     }
 
     pub(crate) fn read_in(tree: &Tree, name: &str) -> Result<Self> {

@@ -2,12 +2,12 @@
 
 use std::cell::Cell;
 use std::fs::{self, File};
-use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, anyhow, ensure};
 use sandkeeper_cli_base::{human, text_file};
 use sandkeeper_client::v1;
+use sandkeeper_system::os;
 
 use crate::text;
 
@@ -45,17 +45,23 @@ impl Tree {
     }
 
     pub fn has(&self, name: &str) -> bool {
-        self.root.join(name).symlink_metadata().is_ok()
+        self.path(name).is_some_and(|path| path.symlink_metadata().is_ok())
     }
 
     pub fn is_directory(&self, name: &str) -> bool {
-        self.root.join(name).is_dir()
+        self.path(name).is_some_and(|path| path.is_dir())
+    }
+
+    /// `None`: this system would read the name as something else, such as the address of another machine.
+    fn path(&self, name: &str) -> Option<PathBuf> {
+        Some(self.root.join(os::from_posix(name.as_bytes()).ok()?))
     }
 
     /// The real path of a regular file or a directory.
     pub fn resolve(&self, name: &str) -> Result<PathBuf> {
         let is_relative = !name.starts_with('/') && name.split('/').all(|part| part != "..");
         ensure!(is_relative, "{name} must be a relative path without `..`");
+        os::from_posix(name.as_bytes()).with_context(|| format!("cannot read {name}"))?;
         ensure!(self.has(name), "{name} is missing");
         let path =
             self.root.join(name).canonicalize().with_context(|| format!("cannot follow the link {name}"))?;
@@ -151,7 +157,7 @@ impl Tree {
 pub fn load(path: &Path, target: &str) -> Result<v1::JobFile> {
     let mut content = Vec::new();
     text::copy(path, MAX_SOURCE_BYTES, true, &mut content)?;
-    let executable = path.metadata()?.permissions().mode() & 0o100 != 0;
+    let executable = os::mode(&path.metadata()?) & 0o100 != 0;
     Ok(v1::JobFile { path: target.to_owned(), content: content.into(), executable, blob: None })
 }
 

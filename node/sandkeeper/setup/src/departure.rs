@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Error, anyhow};
 use sandkeeper_agent::AgentConfig;
 use sandkeeper_agent::internal::{Ledger, known_servers};
+use sandkeeper_cli_base::agents::agent_is_empty;
 use sandkeeper_cli_base::durations::proto_duration;
 use sandkeeper_cli_base::error::CliError;
 use sandkeeper_cli_base::human;
@@ -116,9 +117,4 @@ pub async fn at_shutdown(step: ShutdownStep) -> Result<(), CliError> {
             departure.report_shutdown(record.is_some_and(|choices| choices.ephemeral)).await
         }
     }
-}
-
-/// Whether nothing is left on an agent.
-pub fn agent_is_empty(agent: &v1::Agent) -> bool {
-    agent.allocated.unwrap_or_default().slots == 0 && agent.pinned_volumes == 0 && agent.pinned_layers == 0
 }

@@ -3,6 +3,7 @@
 use std::path::Path;
 
 use anyhow::anyhow;
+use sandkeeper_cli_base::agents::agent_is_empty;
 use sandkeeper_cli_base::error::CliError;
 use sandkeeper_cli_base::output;
 use sandkeeper_client::{Client, v1};
@@ -10,7 +11,6 @@ use sandkeeper_client::{Client, v1};
 use crate::args::SetupArgs;
 use crate::choices::{Choices, MOVE_STORE, Role};
 use crate::credentials::{self, Issuer};
-use crate::departure::agent_is_empty;
 use crate::facts::{Facts, has_certificate, read};
 use crate::layout::{AGENT_DATA, CLIENT_ENV, DRAIN_UNIT, NODE_TLS, PKI, REFRESH_TIMER, Service};
 use crate::plan::{File, Plan};

@@ -59,7 +59,6 @@ use sandkeeper_enrolment::TokenSource;
 pub use self::args::SetupArgs;
 use self::choices::Choices;
 use self::credentials::Issuer;
-pub use self::departure::agent_is_empty;
 use self::execute::Run;
 use self::facts::{Facts, read};
 use self::layout::{ADMIN, AGENT_PRESET, STORE_ENV, Service};

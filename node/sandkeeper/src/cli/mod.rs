@@ -1,4 +1,4 @@
-//! The command tree. Each subcommand defines its own arguments in its file under `cmd`.
+//! The command tree. Each subcommand defines its own arguments in its own file.
 
 mod help;
 pub mod summary;
@@ -7,11 +7,12 @@ use std::env;
 use std::ffi::OsStr;
 use std::sync::LazyLock;
 
-use clap::{CommandFactory, Parser, Subcommand};
+use clap::{Args, CommandFactory, Parser, Subcommand};
 use sandkeeper_cli_base::context::Globals;
 use sandkeeper_cli_base::credentials::Credentials;
+use sandkeeper_commands::{ClientCommand, cluster, workload};
 
-use crate::cmd;
+use crate::{servers, shell};
 
 /// A control plane for sandboxes: control nodes replicate state with Raft, and agents run the workloads.
 #[derive(Debug, Parser)]
@@ -54,7 +55,7 @@ const MEANINGFUL_WHEN_EMPTY: [&str; 6] = [
 ];
 
 /// What `--version` prints. `-V` prints only the product's version.
-static LONG_VERSION: LazyLock<String> = LazyLock::new(cmd::shell::version::long);
+static LONG_VERSION: LazyLock<String> = LazyLock::new(shell::version::long);
 
 /// The command tree, with ignored global options hidden.
 pub fn command() -> clap::Command {
@@ -71,6 +72,9 @@ pub fn command() -> clap::Command {
         // A subcommand's own copy of a global option overrides the inherited one.
         let hidden: Vec<_> = hidden.map(|arg| arg.clone().hide(true)).collect();
         root = root.mut_subcommand(name, |subcommand| subcommand.args(hidden));
+    }
+    if !cfg!(target_os = "linux") {
+        return root;
     }
     // Unlike `agent`, `agent image` prints results.
     let output = globals.into_iter().filter(|arg| arg.get_id() == "output");
@@ -91,10 +95,9 @@ pub fn ignore_empty_variables(command: clap::Command) -> clap::Command {
 /// Parses a valid `run` or `exec` without the other subcommands, whose definitions take milliseconds to build. `None`:
 /// the line needs [`command`], also for its help or its error.
 pub fn parse_frequent() -> Option<clap::ArgMatches> {
-    use clap::Args as _;
     let subcommand = match env::args_os().find(|word| word == "run" || word == "exec")?.to_str()? {
-        "run" => cmd::workload::run::RunArgs::augment_args(clap::Command::new("run")),
-        _ => cmd::workload::exec::ExecArgs::augment_args(clap::Command::new("exec")),
+        "run" => workload::run::RunArgs::augment_args(clap::Command::new("run")),
+        _ => workload::exec::ExecArgs::augment_args(clap::Command::new("exec")),
     };
     let root = Globals::augment_args(clap::Command::new("sandkeeper")).subcommand_required(true);
     ignore_empty_variables(root.subcommand(subcommand)).try_get_matches().ok()
@@ -111,77 +114,33 @@ pub fn hint(error: &clap::Error, line: &[String]) -> Option<String> {
 
 /// The subcommands.
 #[derive(Debug, Subcommand)]
+#[allow(clippy::large_enum_variant, reason = "a process has one command")]
 pub enum Command {
-    Dev(cmd::dev::DevArgs),
-    Setup(sandkeeper_setup::SetupArgs),
-    Server(sandkeeper_daemons::server::ServerArgs),
-    Agent(sandkeeper_daemons::agent::AgentArgs),
-    Gateway(sandkeeper_daemons::gateway::GatewayArgs),
-    Create(cmd::sandbox::create::CreateArgs),
-    Run(cmd::workload::run::RunArgs),
-    #[command(alias = "describe")]
-    Get(cmd::sandbox::get::GetArgs),
-    #[command(visible_aliases = ["ls", "ps"])]
-    List(cmd::sandbox::list::ListArgs),
-    Update(cmd::sandbox::update::UpdateArgs),
-    Reset(cmd::sandbox::reset::ResetArgs),
-    Stop(cmd::sandbox::stop::StopArgs),
-    Start(cmd::sandbox::start::StartArgs),
-    Suspend(cmd::sandbox::suspend::SuspendArgs),
-    Resume(cmd::sandbox::suspend::ResumeArgs),
-    Fork(cmd::sandbox::fork::ForkArgs),
-    #[command(visible_alias = "rm", alias = "delete")]
-    Terminate(cmd::sandbox::terminate::TerminateArgs),
-    Wait(cmd::sandbox::wait::WaitArgs),
-    Logs(cmd::workload::logs::LogsArgs),
-    Activity(cmd::workload::activity::ActivityArgs),
-    Explain(cmd::sandbox::explain::ExplainArgs),
-    Attach(cmd::workload::attach::AttachArgs),
-    Exec(cmd::workload::exec::ExecArgs),
-    #[command(alias = "processes")]
-    Process(cmd::workload::process::ProcessArgs),
-    PortForward(cmd::workload::port_forward::PortForwardArgs),
-    Preview(cmd::workload::preview::PreviewArgs),
-    Stats(cmd::workload::stats::StatsArgs),
-    Judge(Box<cmd::judge::JudgeArgs>),
-    Cp(cmd::workload::cp::CpArgs),
-    #[command(alias = "file")]
-    Files(cmd::workload::files::FilesArgs),
-    History(cmd::events::history::HistoryArgs),
-    Watch(cmd::events::watch::WatchArgs),
-    #[command(alias = "images")]
-    Image(cmd::image::ImageArgs),
-    #[command(alias = "templates")]
-    Template(cmd::template::TemplateArgs),
-    #[command(alias = "volumes")]
-    Volume(cmd::volume::VolumeArgs),
-    Egress(cmd::egress::EgressCommandArgs),
-    #[command(alias = "secrets")]
-    Secret(cmd::egress::secret::SecretCommandArgs),
-    Mcp(cmd::mcp::McpArgs),
-    Agents(cmd::fleet::agents::AgentsArgs),
-    Capacity(cmd::fleet::capacity::CapacityArgs),
-    Cluster(cmd::cluster::ClusterArgs),
-    #[command(alias = "tokens")]
-    Token(cmd::access::token::TokenArgs),
-    #[command(alias = "ssh-keys")]
-    SshKey(cmd::access::ssh_key::SshKeyArgs),
-    Login(cmd::access::login::LoginArgs),
-    #[command(alias = "contexts")]
-    Context(cmd::access::contexts::ContextArgs),
-    Whoami(cmd::access::whoami::WhoAmIArgs),
-    #[command(alias = "quotas")]
-    Quota(cmd::namespace::quota::QuotaArgs),
-    #[command(alias = "namespaces")]
-    Namespace(cmd::namespace::list::NamespaceArgs),
-    Usage(cmd::namespace::usage::UsageArgs),
-    Tls(cmd::access::tls::TlsArgs),
-    Doctor(cmd::doctor::DoctorArgs),
-    Inspect(cmd::inspect::InspectArgs),
-    Bench(cmd::bench::BenchArgs),
-    Completion(cmd::shell::completion::CompletionArgs),
-    Man(cmd::shell::man::ManArgs),
-    Version(cmd::shell::version::VersionArgs),
+    #[command(flatten)]
+    Server(servers::Command),
+    #[command(flatten)]
+    Client(ClientCommand),
+    Cluster(ClusterArgs),
+    Completion(shell::completion::CompletionArgs),
+    Man(shell::man::ManArgs),
+    Version(shell::version::VersionArgs),
+}
+
+/// Inspect and manage the control nodes
+#[derive(Args, Debug)]
+#[command(after_help = "Examples:\n  sandkeeper cluster status\n  sandkeeper cluster add 10.0.0.4:7601\n  \
+    sandkeeper cluster transfer-leader node-2\n  sandkeeper cluster verify")]
+pub struct ClusterArgs {
+    #[command(subcommand)]
+    pub command: ClusterCommand,
+}
+
+#[derive(Debug, Subcommand)]
+pub enum ClusterCommand {
+    #[command(flatten)]
+    Client(cluster::ClusterCommand),
+    #[command(flatten)]
+    Server(servers::ClusterCommand),
 }
 
 #[cfg(test)]

@@ -13,7 +13,8 @@ use crate::builds::harness::{debian_root, pack};
 use crate::conformance::network::{ALLOWED, World, page};
 
 pub const TEMPLATE: &str = "code-interpreter-v1";
-const REQUIREMENTS: &str = include_str!("../../../../../node/gateway/src/builtin/interpreter/libraries.lock");
+const REQUIREMENTS: &str =
+    include_str!("../../../../../node/templates/src/builtin/interpreter/libraries.lock");
 
 /// Copies the Debian root `$0` to `base`, adds the template's Debian packages, and downloads its wheels into an index.
 const DOWNLOAD: &str = r#"

@@ -190,7 +190,7 @@ def download(work: Workload) -> None:
 
 def start_servers() -> None:
     """The code interpreter's server runs as a process, because its image takes minutes to build."""
-    shutil.copytree(HERE.parents[4] / "node/gateway/src/builtin/interpreter", WORK / "interpreter")
+    shutil.copytree(HERE.parents[4] / "node/templates/src/builtin/interpreter", WORK / "interpreter")
     serve = "import interpreter.contexts as c; c.DEFAULT_CWD = '.'; import interpreter.__main__"
     flags = f"--pool processes --port {INTERPRETER} --ready-tcp {INTERPRETER}"
     flags += "".join(f" -e {name}={WORK}" for name in ["PYTHONPATH", "TMPDIR", "IPYTHONDIR"])

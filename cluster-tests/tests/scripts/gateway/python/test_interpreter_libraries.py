@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 from e2b_code_interpreter import Sandbox
 
-LIBRARIES = Path(__file__).parents[5] / "node/gateway/src/builtin/interpreter/libraries.txt"
+LIBRARIES = Path(__file__).parents[5] / "node/templates/src/builtin/interpreter/libraries.txt"
 PRELUDE = """
 import matplotlib.pyplot as plt, numpy as np, pandas as pd
 df = pd.DataFrame({'x': range(30), 'y': np.arange(30) ** 2})

@@ -12,11 +12,11 @@ use std::io::{self, BufWriter, Write as _};
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf};
 
+use sandkeeper_dockerfile::references::Descriptor;
 use serde::{Deserialize, Serialize};
 
 use super::difference::Known;
 use crate::files::{Change, Kind, Layer, Stamp};
-use crate::host::Descriptor;
 
 const RECORD: &str = "history.json";
 const VERSION: u32 = 1;

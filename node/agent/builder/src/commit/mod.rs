@@ -15,18 +15,19 @@ use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use sandkeeper_dockerfile::digest::Digesting;
+use sandkeeper_dockerfile::error::because;
+use sandkeeper_dockerfile::image::{self, CONFIG_TYPE, Lineage, MANIFEST_TYPE, MAX_LAYERS, Metadata};
+use sandkeeper_dockerfile::references::Descriptor;
 use sandkeeper_system::unix_time;
 
 use self::difference::Difference;
 pub use self::history::History;
-use crate::digest::Digesting;
-use crate::error::because;
 use crate::exact::Content;
 use crate::files::{
     ChangeTime, Changes, Kind, Layer, PackHost, PackOptions, Packer, disk_usage, write_archive,
 };
-use crate::host::{BaseImage, Container, Descriptor};
-use crate::image::{self, CONFIG_TYPE, Lineage, MANIFEST_TYPE, MAX_LAYERS, Metadata};
+use crate::host::{BaseImage, Container};
 
 /// Marks the layer of a commit in an image's history. It is part of the stored format.
 const INSTRUCTION: &str = "sandkeeper fork";

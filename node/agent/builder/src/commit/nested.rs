@@ -4,10 +4,12 @@ use std::os::unix::fs::DirBuilderExt as _;
 use std::path::Path;
 use std::{fs, io};
 
-use crate::error::because;
+use sandkeeper_dockerfile::error::because;
+use sandkeeper_dockerfile::files::Node;
+
 use crate::exact::NESTED;
 use crate::files::{
-    Change, Changes, Kind, Node, PackOptions, Packer, Stamp, TreeSummary, walk_live, write_archive,
+    Change, Changes, Kind, PackOptions, Packer, Stamp, TreeSummary, walk_live, write_archive,
 };
 use crate::host::Container;
 

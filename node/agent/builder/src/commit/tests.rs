@@ -2,8 +2,9 @@
 
 use std::fs;
 
+use sandkeeper_dockerfile::files::decompress;
+
 use super::*;
-use crate::files::decompress;
 
 struct Bench {
     dir: tempfile::TempDir,

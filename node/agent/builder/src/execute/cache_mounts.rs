@@ -4,9 +4,10 @@ use std::collections::BTreeMap;
 use std::io;
 use std::time::Duration;
 
+use sandkeeper_dockerfile::plan::{CacheMount, MountKind, Run, Sharing};
+
 use super::inputs::Inputs;
 use crate::cache::{Loan, Scratch};
-use crate::plan::{CacheMount, MountKind, Run, Sharing};
 
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 

@@ -6,15 +6,16 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use percent_encoding::percent_decode_str;
+use sandkeeper_dockerfile::error::{Result, bail, because};
+use sandkeeper_dockerfile::files::{Chmod, Filter, Node, Owner, Pattern, is_archive};
+use sandkeeper_dockerfile::plan::{Access, CopyFiles, Git, Source};
 
 use super::downloads::{Checkout, Download, Downloads};
 use super::inputs::Inputs;
 use super::workspace::Workspace;
 use crate::cache::Scratch;
-use crate::error::{Result, bail, because};
-use crate::files::{Chmod, Filter, Match, Node, Owner, PackOptions, Pattern, Tree, is_archive, set_owners};
+use crate::files::{Match, PackOptions, Tree, set_owners};
 use crate::host::RootFs;
-use crate::plan::{Access, CopyFiles, Git, Source};
 
 /// BuildKit's name for a download whose URL has no path.
 const UNNAMED: &str = "__unnamed__";

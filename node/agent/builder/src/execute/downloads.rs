@@ -5,12 +5,13 @@ use std::fs::File;
 use std::io;
 use std::path::Path;
 
+use sandkeeper_dockerfile::digest::Digesting;
+use sandkeeper_dockerfile::plan::Access;
+use sandkeeper_dockerfile::references::Repository;
+
 use super::workspace::Workspace;
 use crate::cache::Scratch;
-use crate::digest::Digesting;
 use crate::files::Tree;
-use crate::host::Repository;
-use crate::plan::Access;
 
 #[derive(Default)]
 pub(super) struct Downloads {

@@ -4,11 +4,12 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
+use sandkeeper_dockerfile::image::GZIP_LAYER_TYPE;
+use sandkeeper_dockerfile::references::Descriptor;
+
 use super::workspace::Workspace;
 use crate::cache::{Entry, Value};
 use crate::files::write_gzip;
-use crate::host::Descriptor;
-use crate::image::GZIP_LAYER_TYPE;
 
 /// A layer with gzip.
 pub(super) struct Converted {

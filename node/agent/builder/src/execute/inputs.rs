@@ -7,12 +7,14 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
+use sandkeeper_dockerfile::error::because;
+use sandkeeper_dockerfile::files::{Filter, Node};
+use sandkeeper_dockerfile::plan::{Access, Origin};
+
 use super::snapshot::Snapshot;
 use super::workspace::{Workspace, WritableLayer};
 use crate::cache::{Entry, Scratch, Value};
-use crate::error::because;
-use crate::files::{Filter, Match, Node, PackOptions, Packer, Tree};
-use crate::plan::{Access, Origin};
+use crate::files::{Match, PackOptions, Packer, Tree};
 
 const MAX_IMAGES: usize = 64;
 

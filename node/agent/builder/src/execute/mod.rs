@@ -14,6 +14,8 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
+use sandkeeper_dockerfile::error::{BuildError, Result, because};
+use sandkeeper_dockerfile::plan::{Action, MountKind, Plan, Stage, Step, plan};
 use sandkeeper_proto::v1::{BuildFailure, BuildLogKind, BuildRecipe, BuildResult, BuildSecrets, BuildTask};
 
 use self::downloads::Downloads;
@@ -21,11 +23,9 @@ use self::inputs::Inputs;
 use self::snapshot::Snapshot;
 use self::workspace::{Workspace, WritableLayer};
 use crate::cache::{Cache, Entry, Scratch, Value};
-use crate::error::{BuildError, Result, because};
 use crate::files::write_layer;
 use crate::host::Host;
 use crate::log::Log;
-use crate::plan::{Action, MountKind, Plan, Stage, Step, plan};
 
 const MAX_FAILURE_BYTES: usize = 4 << 10;
 /// How much of an instruction a failure repeats.

@@ -4,12 +4,13 @@ use std::fs::File;
 use std::io;
 use std::path::{Path, PathBuf};
 
+use sandkeeper_dockerfile::error::{Result, bail, because};
+use sandkeeper_dockerfile::plan::{REPLACEABLE, RESERVED, check_target};
+
 use super::workspace::{Workspace, WritableLayer};
 use crate::cache::Scratch;
-use crate::error::{Result, bail, because};
 use crate::files::Tree;
 use crate::host::{Command, Mount, MountSource};
-use crate::plan::{REPLACEABLE, RESERVED, check_target};
 
 /// Puts the mount points into a layer of their own, so that they do not enter the image, and returns that layer.
 /// Replaces each target with its resolved path, so that the OCI runtime follows no link.

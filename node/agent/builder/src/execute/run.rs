@@ -4,15 +4,15 @@ use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
 
+use sandkeeper_dockerfile::error::{BuildError, Result, bail};
+use sandkeeper_dockerfile::plan::{Access, CacheMount, MountKind, Origin, Run, RunMount};
 use sandkeeper_proto::v1::BuildSecrets;
 
 use super::inputs::Inputs;
 use super::{cache_mounts, mount_points};
 use crate::cache::{Loan, Scratch};
-use crate::error::{BuildError, Result, bail};
 use crate::host::{Command, Mount, MountSource, RootFs};
 use crate::log::Output;
-use crate::plan::{Access, CacheMount, MountKind, Origin, Run, RunMount};
 
 /// The digests of the files in bind mounts, and of those that caches start with.
 pub(super) fn digests(run: &Run, inputs: &Inputs<'_>) -> io::Result<Vec<String>> {

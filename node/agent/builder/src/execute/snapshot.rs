@@ -4,15 +4,16 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use sandkeeper_dockerfile::digest::digest_of;
+use sandkeeper_dockerfile::image::{self, CONFIG_TYPE, Lineage, MANIFEST_TYPE, MAX_LAYERS, Metadata};
+use sandkeeper_dockerfile::plan::{Action, Step};
+use sandkeeper_dockerfile::references::Descriptor;
 use sandkeeper_proto::v1::{BuildLogKind, BuildOptions, LayerCompression};
 
 use super::gzip;
 use super::workspace::Workspace;
 use crate::cache::{Entry, Value};
-use crate::digest::digest_of;
-use crate::host::{BaseImage, Descriptor};
-use crate::image::{self, CONFIG_TYPE, Lineage, MANIFEST_TYPE, MAX_LAYERS, Metadata};
-use crate::plan::{Action, Step};
+use crate::host::BaseImage;
 
 const PARALLEL_UPLOADS: usize = 4;
 

@@ -5,15 +5,17 @@ use std::io::{self, BufReader, ErrorKind, Write as _};
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, lchown};
 use std::path::{Path, PathBuf};
 
+use sandkeeper_dockerfile::digest::{Digesting, digest_of};
+use sandkeeper_dockerfile::files::{MAX_BYTES, Owner, decompress};
+use sandkeeper_dockerfile::plan::Access;
+use sandkeeper_dockerfile::references::Descriptor;
 use sandkeeper_proto::v1::BuildLogKind;
 use serde::Serialize;
 
 use crate::cache::{Cache, Scratch};
-use crate::digest::{Digesting, digest_of};
-use crate::files::{MAX_BYTES, Owner, PackOptions, Packer, Tree, decompress, max_unpacked};
-use crate::host::{Descriptor, Host, RootFs};
+use crate::files::{PackOptions, Packer, Tree, max_unpacked};
+use crate::host::{Host, RootFs};
 use crate::log::Log;
-use crate::plan::Access;
 
 /// The host, the cache and the log of one build.
 #[derive(Clone, Copy)]

@@ -9,9 +9,11 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _};
 use std::path::{Component, Path, PathBuf};
 
+use sandkeeper_dockerfile::error::because;
+use sandkeeper_dockerfile::files::{Node, list};
+
 use super::pack::PackHost;
-use super::walk::{Node, list, open_below, open_top, path_of, walk_live};
-use crate::error::because;
+use super::walk::{is_whiteout, open_below, open_top, path_of, size_on_disk, walk_live};
 
 /// The most memory for a list of changes. That is about five million files.
 const MAX_LIST_BYTES: usize = 1 << 30;
@@ -139,7 +141,7 @@ impl<'a> Changes<'a> {
         let mut bytes = 0;
         let mut add = |path: &Path, node: &Node| {
             hasher.update(path.as_os_str().as_bytes()).update(&[0]).update(&self.stamp(&node.metadata));
-            bytes += node.disk_usage();
+            bytes += size_on_disk(node);
             Ok(true)
         };
         add(Path::new(""), &Node::at(top.to_owned())?)?;
@@ -171,8 +173,8 @@ impl<'a> Changes<'a> {
             let found = find(&parts, &name)?;
             let Some((top, node)) = found.first() else { continue };
             let kept = found.iter().find(|(place, _)| !directory.is_whole && place.layer >= self.changed);
-            let kept = kept.filter(|(_, node)| !node.is_whiteout());
-            let kind = if node.is_whiteout() || node.metadata.file_type().is_socket() {
+            let kept = kept.filter(|(_, node)| !is_whiteout(node));
+            let kind = if is_whiteout(node) || node.metadata.file_type().is_socket() {
                 // Whiteouts that hide nothing would accumulate.
                 if kept.is_none() {
                     continue;
@@ -247,7 +249,7 @@ impl<'a> Changes<'a> {
             path,
             kind,
             stamp,
-            bytes: node.disk_usage(),
+            bytes: size_on_disk(node),
             shared_inode,
             layer: place.layer,
             origin,
@@ -293,7 +295,7 @@ fn find(parts: &Opened, name: &OsStr) -> io::Result<Vec<(Place, Node)>> {
 /// The bytes in a file, or in all files of a directory.
 fn content_bytes(top: &Node) -> io::Result<u64> {
     let own =
-        |node: &Node| if node.metadata.is_file() { node.metadata.len().min(node.disk_usage()) } else { 0 };
+        |node: &Node| if node.metadata.is_file() { node.metadata.len().min(size_on_disk(node)) } else { 0 };
     let mut bytes = own(top);
     if top.metadata.is_dir() {
         walk_live(&top.path, &mut |_, node| {

@@ -5,14 +5,15 @@ use std::io::{self, Read as _};
 use std::path::Path;
 
 use flate2::write::GzEncoder;
+use sandkeeper_dockerfile::digest::Digesting;
+use sandkeeper_dockerfile::files::{compress, decompress, walk};
+use sandkeeper_dockerfile::image::{GZIP_LAYER_TYPE, LAYER_TYPE};
+use sandkeeper_dockerfile::references::Descriptor;
 use serde::{Deserialize, Serialize};
 
-use super::archive::{compress, decompress, max_unpacked};
+use super::archive::max_unpacked;
 use super::pack::{PackHost, PackOptions, Packer};
-use super::walk::walk;
-use crate::digest::Digesting;
-use crate::host::{Descriptor, Host};
-use crate::image::{GZIP_LAYER_TYPE, LAYER_TYPE};
+use crate::host::Host;
 
 /// The overhead that an agent adds to a layer's unpacked size for each entry, besides the content.
 const ENTRY_BYTES: u64 = 4_096;

@@ -5,24 +5,16 @@
 
 mod archive;
 mod changes;
-mod chmod;
-mod filter;
 mod layer;
-mod owner;
 mod pack;
-mod pattern;
 mod records;
 mod sparse;
 mod tree;
 mod walk;
 
-pub(crate) use self::archive::{compress, decompress, is_archive, max_unpacked, set_owners};
+pub(crate) use self::archive::{max_unpacked, set_owners};
 pub(crate) use self::changes::{Change, ChangeTime, Changes, Kind, Stamp, TreeSummary};
-pub(crate) use self::chmod::Chmod;
-pub(crate) use self::filter::Filter;
 pub(crate) use self::layer::{Layer, write_archive, write_gzip, write_layer};
-pub(crate) use self::owner::Owner;
-pub(crate) use self::pack::{MAX_BYTES, PackHost, PackOptions, Packer};
-pub(crate) use self::pattern::Pattern;
+pub(crate) use self::pack::{PackHost, PackOptions, Packer};
 pub(crate) use self::tree::{Match, Tree};
-pub(crate) use self::walk::{Node, disk_usage, remove_tree, walk_live};
+pub(crate) use self::walk::{disk_usage, remove_tree, walk_live};

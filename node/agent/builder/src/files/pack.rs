@@ -1,36 +1,33 @@
-//! Writes files as a tar stream. Contexts, copies, layers and content digests all use this one encoding.
+//! Writes files as a tar stream. Copies, layers and content digests all use this one encoding.
 
 use std::collections::HashMap;
 use std::ffi::OsString;
 use std::fs::{self, File};
 use std::io::{self, BufWriter, Read, Write};
-use std::os::unix::ffi::{OsStrExt as _, OsStringExt as _};
+use std::os::unix::ffi::OsStringExt as _;
 use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 
 use rustix::fs::lgetxattr;
+use sandkeeper_dockerfile::files::entries::{
+    BUFFER_BYTES, LINK_OVERHEAD_BYTES, MAX_LINK_BYTES, append_file, append_symlink, check_name, check_size,
+    header,
+};
+use sandkeeper_dockerfile::files::{Chmod, Filter, Node, Owner};
 use tar::{EntryType, Header};
 
-use super::chmod::Chmod;
-use super::filter::Filter;
-use super::owner::Owner;
 use super::records::{self, Records, inside, unsupported};
 use super::sparse::Sparse;
-use super::walk::Node;
+use super::walk::{is_whiteout, open_unchanged};
 use crate::exact::{self, Content, MAX_HOLE_BYTES};
 use crate::host::{Container, Host};
 
-/// The most uncompressed bytes of a context or layer.
-pub(crate) const MAX_BYTES: u64 = 64 << 30;
 /// The bytes between two checks for cancellation and disk space.
 const STEP_BYTES: u64 = 4 << 20;
-/// The most memory for the names of hard links. Beyond it, a build stores separate files.
-const MAX_LINK_BYTES: usize = 32 << 20;
 /// The most memory for the names of hard links in a commit, which fails beyond it.
 const MAX_COMMIT_LINK_BYTES: usize = 128 << 20;
 /// The longest path of a commit. With an agent's data directory before it, it must stay within Linux's 4,096 bytes.
 const MAX_COMMIT_PATH_BYTES: usize = 3_584;
-const BUFFER_BYTES: usize = 128 << 10;
 
 /// The build or container on an agent whose files are packed.
 #[derive(Clone, Copy)]
@@ -128,7 +125,7 @@ impl<'a> Packer<'a> {
 
     /// Adds an entry of an overlay's upper directory. `is_opaque`: it is a directory that hides those of lower layers.
     pub(crate) fn add_change(&mut self, name: &Path, node: &Node, is_opaque: bool) -> io::Result<()> {
-        if node.is_whiteout() {
+        if is_whiteout(node) {
             return self.add_whiteout(name);
         }
         if self.options.host.is_some_and(|host| host.redirect(node).is_some()) {
@@ -158,13 +155,11 @@ impl<'a> Packer<'a> {
         let metadata = &node.metadata;
         let kind = metadata.file_type();
         let is_nested = self.options.content == Content::Nested;
-        if !is_nested && name.file_name().is_some_and(|name| name.as_bytes().starts_with(b".wh.")) {
-            return Err(io::Error::other(
-                "an image cannot hold a name that starts with .wh.; rename the file",
-            ));
+        if !is_nested {
+            check_name(name)?;
         }
         let is_device =
-            (kind.is_char_device() || kind.is_block_device()) && !(is_nested && node.is_whiteout());
+            (kind.is_char_device() || kind.is_block_device()) && !(is_nested && is_whiteout(node));
         let records = match self.container() {
             _ if kind.is_socket() => return Ok(()),
             None if is_device => return Ok(()),
@@ -192,13 +187,7 @@ impl<'a> Packer<'a> {
             header.set_entry_type(EntryType::Link);
             self.tar.append_link(&mut header, name, first_name)
         } else if kind.is_symlink() {
-            header.set_entry_type(EntryType::Symlink);
-            let target = fs::read_link(&node.path)?;
-            // `append_link` would normalize a short target.
-            match header.set_link_name_literal(target.as_os_str().as_bytes()) {
-                Ok(()) => self.tar.append_data(&mut header, name, io::empty()),
-                Err(_) => self.tar.append_link(&mut header, name, target),
-            }
+            append_symlink(&mut self.tar, header, name, &fs::read_link(&node.path)?)
         } else if kind.is_dir() {
             header.set_entry_type(EntryType::Directory);
             self.tar.append_data(&mut header, name.join(""), io::empty())
@@ -251,14 +240,14 @@ impl<'a> Packer<'a> {
         let metadata = &node.metadata;
         let is_commit = self.container().is_some();
         let can_be_linked =
-            if is_commit { !metadata.is_dir() && !node.is_whiteout() } else { metadata.is_file() };
+            if is_commit { !metadata.is_dir() && !is_whiteout(node) } else { metadata.is_file() };
         if !can_be_linked {
             return Ok(None);
         }
         let inode = (metadata.dev(), metadata.ino());
         let first = self.links.get(&inode).cloned();
         if first.is_none() && metadata.nlink() > 1 && (is_commit || self.link_bytes < MAX_LINK_BYTES) {
-            self.link_bytes += name.as_os_str().len() + 64;
+            self.link_bytes += name.as_os_str().len() + LINK_OVERHEAD_BYTES;
             self.links.insert(inode, name.to_owned());
         }
         if self.link_bytes > MAX_COMMIT_LINK_BYTES {
@@ -276,7 +265,7 @@ impl<'a> Packer<'a> {
     ) -> io::Result<()> {
         let size = node.metadata.len();
         let is_commit = self.container().is_some();
-        let file = if is_commit { node.open_unchanged() } else { File::open(&node.path) }?;
+        let file = if is_commit { open_unchanged(node) } else { File::open(&node.path) }?;
         if let Some(track_writes) = self.container().and_then(|container| container.track_writes) {
             track_writes(&file)?;
         }
@@ -305,34 +294,14 @@ impl<'a> Packer<'a> {
 
     fn add_content(
         &mut self,
-        mut header: Header,
+        header: Header,
         name: &Path,
         content: &mut dyn Read,
         size: u64,
     ) -> io::Result<()> {
-        if self.tar.get_ref().get_ref().written.saturating_add(size) > MAX_BYTES {
-            return Err(io::Error::other(format!("the files exceed the limit of {} GiB", MAX_BYTES >> 30)));
-        }
-        header.set_size(size);
-        let mut content = content.take(size);
-        let buffer = size.min(BUFFER_BYTES as u64) as usize;
-        self.tar.append_data(&mut header, name, io::BufReader::with_capacity(buffer, &mut content))?;
-        if content.limit() > 0 {
-            return Err(io::Error::other("the file shrank while it was read; try again"));
-        }
-        Ok(())
+        check_size(self.tar.get_ref().get_ref().written.saturating_add(size))?;
+        append_file(&mut self.tar, header, name, content, size)
     }
-}
-
-fn header(Owner { uid, gid }: Owner, mode: u32, mtime: u64) -> Header {
-    let mut header = Header::new_gnu();
-    header.set_entry_type(EntryType::Regular);
-    header.set_uid(uid.into());
-    header.set_gid(gid.into());
-    header.set_mode(mode);
-    header.set_mtime(mtime);
-    header.set_size(0);
-    header
 }
 
 /// A writer that stops when the host says so.

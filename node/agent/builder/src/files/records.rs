@@ -2,13 +2,12 @@
 
 use std::io;
 use std::os::unix::fs::MetadataExt as _;
-use std::path::Path;
 
-use super::walk::Node;
+use sandkeeper_dockerfile::files::{CAPABILITIES, CAPABILITIES_RECORD, Node, capabilities};
+
 use crate::exact::{self, ATTRIBUTE, Content, MARK};
 use crate::host::Container;
 
-const CAPABILITIES: &str = "security.capability";
 /// Keeps the header below the 1 MiB that readers accept.
 const MAX_ATTRIBUTE_BYTES: usize = 512 << 10;
 
@@ -18,7 +17,7 @@ pub(super) type Records = std::collections::BTreeMap<String, Vec<u8>>;
 /// Returns the PAX records that a build keeps for a file: only its capabilities.
 pub(super) fn for_build(node: &Node) -> Records {
     let found = node.metadata.is_file().then(|| capabilities(&node.path)).flatten();
-    found.map(|value| (format!("{ATTRIBUTE}{CAPABILITIES}"), value)).into_iter().collect()
+    found.map(|value| (CAPABILITIES_RECORD.to_owned(), value)).into_iter().collect()
 }
 
 /// Returns the PAX records that a commit keeps. Fails if the container has set an attribute that a copy would lack.
@@ -58,13 +57,4 @@ pub(super) fn unsupported(what: &str) -> io::Error {
 /// A container's id for a host id. Layers that are idmapped when they are mounted have the container's ids already.
 pub(super) fn inside(id: u32, root: u32) -> u32 {
     id.checked_sub(root).unwrap_or(id)
-}
-
-/// A program's capabilities in revision 2. Revision 3 adds the host id of the user namespace's root.
-pub(super) fn capabilities(path: &Path) -> Option<Vec<u8>> {
-    const REVISION_2_BYTES: usize = 20;
-    let mut value = [0_u8; 24];
-    rustix::fs::lgetxattr(path, CAPABILITIES, &mut value[..]).ok()?;
-    value[3] = 2;
-    Some(value[..REVISION_2_BYTES].to_vec())
 }

@@ -7,11 +7,10 @@ use std::os::fd::AsRawFd as _;
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf};
 
-use super::owner::Owner;
-use super::pattern::Pattern;
-use super::walk::{Node, walk};
+use sandkeeper_dockerfile::files::{Node, Owner, Pattern, walk};
+use sandkeeper_dockerfile::image::clean_names;
+
 use crate::host::Host;
-use crate::image::clean_names;
 
 /// The most links that one lookup follows, as in Linux.
 const MAX_LINKS: usize = 40;

@@ -1,7 +1,7 @@
-//! Visits and removes trees, without recursion and without following links.
+//! Visits, measures and removes trees that a command may change, without recursion and without following links.
 
-use std::ffi::{CString, OsString};
-use std::fs::{self, File, Metadata};
+use std::ffi::CString;
+use std::fs::{self, File};
 use std::io;
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _};
@@ -9,53 +9,31 @@ use std::path::{Path, PathBuf};
 
 use rustix::fs::{AtFlags, Dir, Mode, OFlags, ResolveFlags, openat, openat2, renameat, unlinkat};
 use rustix::io::Errno;
+use sandkeeper_dockerfile::files::{Node, walk, walk_with};
 use uuid::Uuid;
 
-use crate::error::because;
-
-/// The most memory for the names of one directory and its parents.
-const MAX_LISTED_BYTES: usize = 64 << 20;
 const DIRECTORY: OFlags = OFlags::PATH.union(OFlags::DIRECTORY).union(OFlags::CLOEXEC);
 
-/// A file of any type.
-pub(crate) struct Node {
-    /// Its path on the host.
-    pub(crate) path: PathBuf,
-    pub(crate) metadata: Metadata,
+/// Whether a node marks a deleted file in an overlay.
+pub(crate) fn is_whiteout(node: &Node) -> bool {
+    node.metadata.file_type().is_char_device() && node.metadata.rdev() == 0
 }
 
-impl Node {
-    pub(crate) fn at(path: PathBuf) -> io::Result<Self> {
-        Ok(Self { metadata: fs::symlink_metadata(&path)?, path })
-    }
-
-    /// Whether it marks a deleted file in an overlay.
-    pub(crate) fn is_whiteout(&self) -> bool {
-        self.metadata.file_type().is_char_device() && self.metadata.rdev() == 0
-    }
-
-    /// The approximate space that it takes. The names of one file share it.
-    pub(crate) fn disk_usage(&self) -> u64 {
-        let names = if self.metadata.is_dir() { 1 } else { self.metadata.nlink().max(1) };
-        (self.metadata.blocks() * 512 / names).max(4_096)
-    }
-
-    /// Opens it for reading, unless another file has taken its name.
-    pub(super) fn open_unchanged(&self) -> io::Result<File> {
-        let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-        let found = File::from(rustix::fs::open(&self.path, flags, Mode::empty())?);
-        let metadata = found.metadata()?;
-        if !metadata.is_file() || metadata.ino() != self.metadata.ino() {
-            return Err(io::Error::other("the file was replaced while it was read; try again"));
-        }
-        File::open(path_of(&found))
-    }
+/// The approximate space that a node takes. The names of one file share it.
+pub(crate) fn size_on_disk(node: &Node) -> u64 {
+    let names = if node.metadata.is_dir() { 1 } else { node.metadata.nlink().max(1) };
+    (node.metadata.blocks() * 512 / names).max(4_096)
 }
 
-/// Visits everything below `top` in the order of names, parents first. `visit` gets the path relative to `top`, and
-/// returns whether to enter it if it is a directory.
-pub(crate) fn walk(top: &Path, visit: &mut dyn FnMut(&Path, &Node) -> io::Result<bool>) -> io::Result<()> {
-    walk_with(|relative| Ok((top.join(relative), None)), visit)
+/// Opens a file for reading, unless another file has taken its name.
+pub(super) fn open_unchanged(node: &Node) -> io::Result<File> {
+    let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+    let found = File::from(rustix::fs::open(&node.path, flags, Mode::empty())?);
+    let metadata = found.metadata()?;
+    if !metadata.is_file() || metadata.ino() != node.metadata.ino() {
+        return Err(io::Error::other("the file was replaced while it was read; try again"));
+    }
+    File::open(path_of(&found))
 }
 
 /// Like [`walk`], for a tree that may change meanwhile. No link in it can lead a node's path to another directory. Such a
@@ -67,7 +45,7 @@ pub(crate) fn walk_live(
     let top = open_top(top)?;
     let open = |relative: &Path| {
         let directory = open_below(&top, relative)?;
-        Ok((path_of(&directory), Some(directory)))
+        Ok((path_of(&directory), Some(directory.into())))
     };
     walk_with(open, visit)
 }
@@ -87,63 +65,11 @@ pub(super) fn path_of(file: &impl AsRawFd) -> PathBuf {
     format!("/proc/self/fd/{}", file.as_raw_fd()).into()
 }
 
-/// `open` returns the path of a directory of the tree, and the descriptor that this path needs.
-fn walk_with(
-    open: impl Fn(&Path) -> io::Result<(PathBuf, Option<OwnedFd>)>,
-    visit: &mut dyn FnMut(&Path, &Node) -> io::Result<bool>,
-) -> io::Result<()> {
-    let list = |relative: &Path, listed| open(relative).and_then(|(path, _open)| list(&path, listed));
-    let mut levels = vec![list(Path::new(""), 0)?];
-    let mut parent = PathBuf::new();
-    while let Some(Listing { names, bytes: listed }) = levels.last_mut() {
-        let Some(name) = names.pop() else {
-            levels.pop();
-            parent.pop();
-            continue;
-        };
-        let relative = parent.join(&name);
-        let entered = open(&parent).and_then(|(directory, _open)| {
-            let node = Node::at(directory.join(name))?;
-            let may_enter = visit(&relative, &node)?;
-            (may_enter && node.metadata.is_dir()).then(|| list(&relative, *listed)).transpose()
-        });
-        if let Some(level) =
-            entered.map_err(|error| because(format_args!("{:.200}", relative.to_string_lossy()), &error))?
-        {
-            levels.push(level);
-            parent = relative;
-        }
-    }
-    Ok(())
-}
-
-pub(super) struct Listing {
-    /// In reverse order, so that the next one can be popped.
-    pub(super) names: Vec<OsString>,
-    /// The memory for these names, and for those of the directories above.
-    bytes: usize,
-}
-
-/// Lists a directory. `listed` is the memory that the listings above it take.
-pub(super) fn list(directory: &Path, mut listed: usize) -> io::Result<Listing> {
-    let mut names = Vec::new();
-    for entry in fs::read_dir(directory)? {
-        let name = entry?.file_name();
-        listed += name.len() + size_of::<OsString>();
-        if listed > MAX_LISTED_BYTES {
-            return Err(io::Error::other("the directory has too many files; divide it"));
-        }
-        names.push(name);
-    }
-    names.sort_unstable_by(|a, b| b.cmp(a));
-    Ok(Listing { names, bytes: listed })
-}
-
 /// The approximate space that a tree takes.
 pub(crate) fn disk_usage(top: &Path) -> io::Result<u64> {
     let mut bytes = 0;
     walk(top, &mut |_, node| {
-        bytes += node.disk_usage();
+        bytes += size_on_disk(node);
         Ok(true)
     })?;
     Ok(bytes)
@@ -216,9 +142,9 @@ mod tests {
         };
         walk_live(&top, &mut |_, node| {
             if node.metadata.is_file() {
-                node.open_unchanged().unwrap();
+                open_unchanged(node).unwrap();
                 swap(&node.path, &outside.join("file"));
-                node.open_unchanged().unwrap_err();
+                open_unchanged(node).unwrap_err();
             }
             Ok(true)
         })

@@ -9,6 +9,9 @@ use std::time::Duration;
 use containerd_api::types::Descriptor;
 use futures::{StreamExt, TryStreamExt, stream};
 use oci_spec::image::Descriptor as Blob;
+use sandkeeper_image_format::configuration::check_configuration;
+use sandkeeper_image_format::manifest::Document;
+use sandkeeper_image_format::manifest::platform::{Machine, Search};
 use tokio::sync::watch;
 use tokio::time::Instant;
 use uuid::Uuid;
@@ -16,11 +19,10 @@ use uuid::Uuid;
 pub(crate) use self::single_flight::SingleFlight;
 pub(crate) use self::source::Source;
 use super::disk_space::{Reservation, Urgency};
-use super::manifest::Document;
-use super::manifest::platform::{Machine, Search};
 use super::registry::{RawDocument, Registry, RegistryError};
+use super::scope::Scope;
 use super::store::{Committed, Expected, Opened, Store};
-use super::{ImageError, ImageName, Inner, Progress, Stage, resolve};
+use super::{ImageError, ImageName, Inner, Progress, Stage};
 
 /// The most digest mismatches of one blob. The first may be a network error.
 const MAX_MISMATCHES: usize = 2;
@@ -99,11 +101,11 @@ impl Pull<'_> {
             if let Some(manifest) = search.visit(document).map_err(|error| error.in_image(self.name))? {
                 break manifest;
             }
-            let digest = search.next().map_err(|error| error.in_image(self.name))?;
+            let digest = search.next_digest().map_err(|error| error.in_image(self.name))?;
             (_, document) = self.document(Some(&digest)).await?;
         };
         // The cache may have another variant, from an archive that lacked this one.
-        self.images.resolved.lock().remove(&self.name.scope().key(&target.digest));
+        self.images.resolved.lock().remove(&Scope::for_image(self.name).key(&target.digest));
         self.lease_layers(&target, manifest.config()).await?;
         let blobs: Vec<_> = [manifest.config()].into_iter().chain(manifest.layers()).collect();
         // Sizes from a registry are untrusted.
@@ -161,7 +163,7 @@ impl Pull<'_> {
     /// Adds layers that are already unpacked to the lease. They may be shared with an image that is removed to free
     /// space.
     async fn lease_layers(&self, target: &Descriptor, config: &Blob) -> Result<(), ImageError> {
-        resolve::check_configuration(config.size()).map_err(|error| error.in_image(self.name))?;
+        check_configuration(config.size()).map_err(|error| error.in_image(self.name))?;
         self.blob(expected(config)).await?;
         let Some(image) = self.images.read(self.name, &target.digest).await? else { return Ok(()) };
         for layer in image.layers.iter().rev() {
@@ -187,8 +189,11 @@ impl Pull<'_> {
         let mut mismatches = 0;
         let mut furthest = 0;
         // Pulls from one registry resume each other's partial blobs. A slow registry must not block the others.
-        let mut reference =
-            format!("sandkeeper-{}-{}", self.source.host(), self.name.scope().key(&expected.digest));
+        let mut reference = format!(
+            "sandkeeper-{}-{}",
+            self.source.host(),
+            Scope::for_image(self.name).key(&expected.digest)
+        );
         // Since when the other writer has been stalled, and at which offset.
         let mut stalled: Option<(Instant, i64)> = None;
         loop {

@@ -1,10 +1,10 @@
 //! Where a pull gets its content: from a registry, or from the cluster.
 
 use futures::{StreamExt as _, TryStreamExt as _};
+use sandkeeper_image_format::manifest::{self, MAX_DOCUMENT_BYTES};
 use tonic::{Code, Status};
 
 use crate::cluster_client::ClusterClient;
-use crate::manifest::{self, MAX_DOCUMENT_BYTES};
 use crate::registry::{BlobChunks, RawDocument, Registry, RegistryError, Retries};
 
 /// One source of one image.

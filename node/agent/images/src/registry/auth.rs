@@ -4,10 +4,10 @@ use base64::prelude::{BASE64_STANDARD, Engine as _};
 use http_auth::ChallengeParser;
 use reqwest::header::{AUTHORIZATION, CONTENT_TYPE, HeaderMap, HeaderValue, WWW_AUTHENTICATE};
 use reqwest::{Method, Request};
+use sandkeeper_image_format::credentials::Login;
 use serde::Deserialize;
 use url::{Url, form_urlencoded};
 
-use super::credentials::Login;
 use super::error::RegistryError;
 use super::http::{self, Http};
 

@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 use std::str::FromStr;
 
+use sandkeeper_image_format::name::canonical_host;
 use url::Url;
 
 /// Settings for access to registries.
@@ -80,12 +81,6 @@ fn is_authority(text: &str) -> bool {
     text.chars().all(|c| c.is_ascii_alphanumeric() || ".-_:[]".contains(c))
         && !text.ends_with(':')
         && Url::parse(&format!("https://{text}")).is_ok_and(|url| url.port() != Some(0))
-}
-
-/// The one spelling of a registry's host. Docker Hub has three names.
-pub(super) fn canonical_host(host: &str) -> String {
-    let host = host.to_ascii_lowercase();
-    if matches!(&*host, "index.docker.io" | "registry-1.docker.io") { "docker.io".to_owned() } else { host }
 }
 
 #[cfg(test)]

@@ -4,7 +4,6 @@
 
 mod auth;
 mod config;
-mod credentials;
 mod error;
 mod http;
 #[cfg(test)]
@@ -18,22 +17,20 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 pub use config::{InvalidMirror, Mirror, RegistryConfig};
-pub(super) use credentials::LOGIN_ADVICE;
-pub use credentials::{docker_login, stored_login};
 pub(super) use error::RegistryError;
 use futures::stream::BoxStream;
 use futures::{StreamExt, TryStreamExt};
 use oci_spec::image::Digest;
 use reqwest::header::{ACCEPT, HeaderMap, HeaderValue, RANGE};
 use reqwest::{Method, Response, StatusCode};
+use sandkeeper_image_format::credentials::Login;
+use sandkeeper_image_format::manifest::{self, ACCEPTED, MAX_DOCUMENT_BYTES};
+use sandkeeper_image_format::name::canonical_host;
 use sandkeeper_proto::v1;
 
-use self::config::canonical_host;
-use self::credentials::Login;
 pub(super) use self::retries::Retries;
 use self::session::Session;
 use super::ImageName;
-use super::manifest::{self, ACCEPTED, MAX_DOCUMENT_BYTES};
 
 /// Where Docker itself pulls from Docker Hub, and so the host that firewalls admit.
 const DOCKER_HUB_API: &str = "registry-1.docker.io";

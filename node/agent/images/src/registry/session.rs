@@ -5,11 +5,11 @@ use std::sync::OnceLock;
 
 use reqwest::header::{AUTHORIZATION, HeaderMap, HeaderValue};
 use reqwest::{Method, Request, Response, StatusCode};
+use sandkeeper_image_format::credentials::{self, Login};
 use tokio::sync::Mutex;
 use url::Url;
 
 use super::auth::Challenge;
-use super::credentials::{self, Login};
 use super::error::RegistryError;
 use super::http::{self, Http};
 

@@ -7,6 +7,7 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use aws_lc_rs::digest::{Context, SHA256};
+use sandkeeper_image_format::manifest::digest_of;
 use sandkeeper_volumes::disk_space::{Level, MIB, Space};
 use tokio_util::sync::CancellationToken;
 
@@ -14,7 +15,6 @@ use super::cache::Workspace;
 use super::error::RootImageError;
 use super::mount::Snapshot;
 use super::normalize::normalize;
-use crate::manifest::digest_of;
 
 /// The longest that a build may take.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(15 * 60);

@@ -12,16 +12,16 @@ use containerd_api::services::images::v1::Image as Record;
 use containerd_api::types::Descriptor;
 use jiff::SignedDuration;
 use sandkeeper_agent_base::userns::IdMap;
+use sandkeeper_image_format::error::ImageError;
+use sandkeeper_image_format::manifest::{self, Document};
+use sandkeeper_image_format::name::ImageName;
+use sandkeeper_image_format::progress::{Progress, Stage};
 use uuid::Uuid;
 
 pub(super) use self::types::{
     Committed, Expected, Layer, Leased, Opened, UnpackError, evictable_labels, is_evictable, updated,
 };
 use self::writer::Writer;
-use super::error::ImageError;
-use super::manifest::{self, Document};
-use super::name::ImageName;
-use super::progress::{Progress, Stage};
 use super::scope::Scope;
 use super::slots::Slots;
 
@@ -76,7 +76,7 @@ impl Store {
 
     /// A handle to this store that sees the blobs that the image `name` may use.
     pub(super) fn for_image(&self, name: &ImageName) -> Self {
-        self.scoped(name.scope())
+        self.scoped(Scope::for_image(name))
     }
 
     /// Discards a blob whose commit has failed. The local store has done that already.

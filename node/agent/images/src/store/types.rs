@@ -4,9 +4,8 @@ use std::collections::HashMap;
 
 use containerd_api::services::images::v1::Image as Record;
 use containerd_api::types::Descriptor;
+use sandkeeper_image_format::error::{ContainerdFault, ImageError};
 use sandkeeper_vocabulary::{labels, nanos};
-
-use crate::error::{ContainerdFault, ImageError};
 
 /// The labels of an image that was pulled for a sandbox, not by an operator, and may be evicted.
 pub(crate) fn evictable_labels() -> HashMap<String, String> {

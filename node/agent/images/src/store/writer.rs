@@ -1,8 +1,9 @@
 //! Writes one blob into either kind of store.
 
+use sandkeeper_image_format::error::ImageError;
+
 use super::types::Committed;
 use super::{containerd, local};
-use crate::error::ImageError;
 
 /// A partial blob. Flushed data survives a drop, and the next writer resumes it.
 pub(crate) enum Writer {

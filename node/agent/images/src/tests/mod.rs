@@ -5,10 +5,10 @@ use std::io::Write as _;
 use flate2::Compression;
 use flate2::write::GzEncoder;
 use oci_spec::image::Arch;
+use sandkeeper_image_format::manifest::digest;
 use serde_json::{Value, json};
 use test_containerd::Containerd;
 
-use super::manifest::digest;
 use super::registry::mock::{Mock, Reply};
 use super::*;
 

@@ -10,11 +10,11 @@ use std::collections::BTreeMap;
 use axum::body::Bytes;
 use prost::Message;
 use sandkeeper_client::{ClientError, Reason, v1};
+use sandkeeper_templates::builtin::provision::with_workload;
 
 use super::label;
 use super::template_name::{TemplateName, is_word};
 use crate::builtin;
-use crate::builtin::provision::with_workload;
 use crate::error::ApiError;
 use crate::request::auth::Caller;
 

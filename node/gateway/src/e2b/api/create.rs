@@ -8,6 +8,7 @@ use axum::extract::State;
 use axum::http::HeaderMap;
 use sandkeeper_client::v1::create_sandbox_request::Expiry;
 use sandkeeper_client::{Ceilings, Reason, v1};
+use sandkeeper_templates::builtin::provision::with_workload;
 use serde::Deserialize;
 
 use super::creation::Creation;
@@ -19,7 +20,6 @@ use super::template_name::TemplateName;
 use super::unsupported::{self, OtherOptions};
 use super::volumes::holder;
 use super::{catalog, fork, label, snapshots};
-use crate::builtin::provision::with_workload;
 use crate::error::ApiError;
 use crate::gateway::Gateway;
 use crate::request::auth::Caller;

@@ -34,11 +34,13 @@ const PARTS: [(&str, &[&str]); 2] = [
 ];
 
 /// The modules that have moved since a release, with their current paths. Filters may name either.
-const MOVED: [(&str, &str); 23] = [
-    ("sandkeeper::cmd::daemon::dev", "sandkeeper::cmd::dev"),
+const MOVED: [(&str, &str); 25] = [
+    ("sandkeeper::cmd::daemon::dev", "sandkeeper::linux::dev"),
     ("sandkeeper::cmd::daemon::gateway", "sandkeeper_daemons::gateway"),
     ("sandkeeper::cmd::daemon::reload", "sandkeeper_daemons::reload"),
     ("sandkeeper::cmd::daemon::service", "sandkeeper_daemons::service"),
+    ("sandkeeper::cmd::dev", "sandkeeper::linux::dev"),
+    ("sandkeeper::cmd::workload", "sandkeeper_commands::workload"),
     ("sandkeeper::failpoints", "sandkeeper_daemons::failpoints"),
     ("sandkeeper::logging", "sandkeeper_daemons::logging"),
     ("sandkeeper::token_file", "sandkeeper_cli_base::token_file"),

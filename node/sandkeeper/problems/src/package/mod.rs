@@ -17,8 +17,10 @@ use anyhow::{Context as _, Result, bail, ensure};
 use crate::problem::Problem;
 use crate::tree::Tree;
 
-/// Reads a directory or a zip archive. An archive is unpacked into the empty directory `scratch`.
+/// Reads a directory or a zip archive. An archive is unpacked below the empty directory `scratch`.
 pub fn read(path: &Path, scratch: &Path) -> Result<Problem> {
+    // Other users must not read the hidden tests.
+    let scratch = &scratch.join("package");
     let read = || {
         let limit = if path.is_dir() { None } else { Some(unzip::unpack(path, scratch)?) };
         let mut tree = Tree::open(if limit.is_some() { scratch } else { path })?;

@@ -4,11 +4,11 @@ use std::collections::HashSet;
 use std::fs::{self, File};
 use std::hash::{BuildHasher as _, RandomState};
 use std::io::{self, BufReader, Read as _};
-use std::os::unix::fs::{OpenOptionsExt as _, symlink};
 use std::path::Path;
 
 use anyhow::{Context as _, Result, ensure};
 use sandkeeper_cli_base::human;
+use sandkeeper_system::os;
 use zip::ZipArchive;
 
 use crate::tree::{MAX_DEPTH, MAX_ENTRIES};
@@ -29,11 +29,13 @@ pub fn unpack(path: &Path, target: &Path) -> Result<u64> {
     let mut archive = ZipArchive::new(BufReader::new(File::open(path)?))
         .context("it is neither a directory nor a zip archive")?;
     let limit = found.len().saturating_mul(MAX_RATIO).clamp(MIN_UNPACKED_BYTES, MAX_UNPACKED_BYTES);
+    let names = check(&mut archive, found.len(), limit)?;
+    os::create_private_dir(target)?;
     let mut links = Vec::new();
-    for (index, name) in check(&mut archive, found.len(), limit)?.into_iter().enumerate() {
+    for (index, name) in names.into_iter().enumerate() {
         let mut unpack = || {
             let entry = archive.by_index(index)?;
-            let path = target.join(&name);
+            let path = target.join(os::from_posix(name.as_bytes())?);
             if entry.is_dir() {
                 return Ok(fs::create_dir_all(path)?);
             }
@@ -50,7 +52,8 @@ pub fn unpack(path: &Path, target: &Path) -> Result<u64> {
             let size = entry.size();
             // Of the recorded mode, only the permission to execute is kept.
             let mode = 0o600 | (entry.unix_mode().unwrap_or(0) & 0o100);
-            let mut file = File::options().write(true).create_new(true).mode(mode).open(path)?;
+            let mut file = File::create_new(path)?;
+            os::set_mode(&file, mode)?;
             ensure!(
                 io::copy(&mut entry.take(size + 1), &mut file)? == size,
                 "it does not have its declared size"
@@ -61,7 +64,8 @@ pub fn unpack(path: &Path, target: &Path) -> Result<u64> {
     }
     // All directories exist by now, so nothing is written through a link. Readers check where one leads.
     for (original, name) in links {
-        symlink(original, target.join(&name)).with_context(|| format!("cannot unpack {name}"))?;
+        os::symlink(original.as_bytes(), &target.join(&name))
+            .with_context(|| format!("cannot unpack {name}"))?;
     }
     Ok(limit)
 }

@@ -12,11 +12,11 @@ use containerd_api::services::snapshots::v1::{
 use containerd_api::types::Mount;
 use sandkeeper_agent_base::userns::IdMap;
 use sandkeeper_async::blocking;
+use sandkeeper_image_format::error::{ContainerdFault, is_response};
 use tonic::{Code, Response, Status};
 use uuid::Uuid;
 
 use super::Store;
-use crate::error::{ContainerdFault, is_response};
 use crate::store::types::{Layer, UnpackError};
 
 /// The action of containerd that fails if a layer is malformed.

@@ -21,14 +21,14 @@ use containerd_api::types::Descriptor;
 use jiff::{SignedDuration, Timestamp};
 use prost_types::FieldMask;
 use sandkeeper_agent_base::userns::IdMap;
+use sandkeeper_image_format::error::ContainerdFault;
+use sandkeeper_image_format::manifest::MAX_DOCUMENT_BYTES;
 use tonic::{Code, Status};
 use uuid::Uuid;
 
 pub use self::layers::{UNPACK, prepare_snapshot, writable_layer};
 pub(crate) use self::writer::Writer;
 use super::types::Leased;
-use crate::error::ContainerdFault;
-use crate::manifest::MAX_DOCUMENT_BYTES;
 use crate::scope::Scope;
 
 /// Streams all containers. With a few hundred specs, a single response would exceed the message size limit.

@@ -3,13 +3,13 @@
 use aws_lc_rs::digest::{Context, SHA256};
 use bytes::{Bytes, BytesMut};
 use containerd_api::services::content::v1::{WriteAction, WriteContentRequest, WriteContentResponse};
+use sandkeeper_image_format::error::ContainerdFault;
+use sandkeeper_image_format::manifest::digest_of;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Status, Streaming};
 
 use super::Store;
-use crate::error::ContainerdFault;
-use crate::manifest::digest_of;
 use crate::store::types::{Committed, Expected, Opened};
 
 /// The bytes buffered per message. Each message is acknowledged before the next.

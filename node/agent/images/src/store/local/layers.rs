@@ -21,6 +21,7 @@ use sandkeeper_agent_shim::{read_record, write_record};
 use sandkeeper_archive::Compression;
 use sandkeeper_async::blocking;
 use sandkeeper_builder::exact::{self, Content};
+use sandkeeper_image_format::manifest::Digesting;
 use serde::{Deserialize, Serialize};
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
@@ -29,7 +30,6 @@ use super::apply::{ApplyError, Limits, apply};
 use super::collect::lock_unused;
 use super::read_ahead::ReadAhead;
 use super::{EMPTY, LAYERS, Store, TMP, file_name, lock_shared};
-use crate::manifest::Digesting;
 use crate::store::types::{Layer, UnpackError};
 
 const RECORD: &str = "layer.json";

@@ -32,14 +32,14 @@ use parking_lot::Mutex;
 use sandkeeper_agent_base::files::{self, FileFault};
 use sandkeeper_agent_base::userns::IdMap;
 use sandkeeper_async::blocking;
+use sandkeeper_image_format::error::ImageError;
+use sandkeeper_image_format::manifest::{self, MAX_DOCUMENT_BYTES};
 use sandkeeper_volumes::Reserve;
 use sandkeeper_volumes::disk_space::{INODES_LEFT, Level, MIB, Space};
 
 pub(crate) use self::apply::{Limits, apply};
 pub use self::layers::{Layers, unpack_into, unpack_nested};
 pub(crate) use self::writer::Writer;
-use crate::error::ImageError;
-use crate::manifest::{self, MAX_DOCUMENT_BYTES};
 use crate::scope::Scope;
 
 const NAMES: &str = "names";

@@ -8,11 +8,11 @@ use containerd_api::services::images::v1::Image as Record;
 use containerd_api::types::Descriptor;
 use sandkeeper_agent_base::files::Durability;
 use sandkeeper_agent_shim::{read_record, write_record};
+use sandkeeper_image_format::manifest::{self, Document};
 use sandkeeper_system::unix_time;
 use serde::{Deserialize, Serialize};
 
 use super::{NAMES, Store, if_exists};
-use crate::manifest::{self, Document};
 use crate::store::types::evictable_labels;
 
 /// The file of a name.

@@ -6,9 +6,10 @@ use std::os::unix::fs::FileExt as _;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use sandkeeper_image_format::error::ImageError;
+use sandkeeper_image_format::manifest::Digesting;
+
 use super::{PARTIAL, Store, if_exists, is_at};
-use crate::error::ImageError;
-use crate::manifest::Digesting;
 use crate::store::types::{Committed, Expected, Opened};
 
 /// The bytes that are buffered for one write.

@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use sandkeeper_client::v1;
+use sandkeeper_templates::builtin::provision::{self, HELPER, VERIFIED};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use super::words::{self, LINE_BREAKS};
-use crate::builtin::provision::{self, HELPER, VERIFIED};
 use crate::e2b::api::template_name::is_word;
 use crate::error::ApiError;
 

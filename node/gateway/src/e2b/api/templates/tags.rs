@@ -3,11 +3,11 @@
 use axum::extract::State;
 use axum::http::StatusCode;
 use sandkeeper_client::{ClientError, Code, Reason, v1};
+use sandkeeper_templates::builtin::provision::with_workload;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::list;
-use crate::builtin::provision::with_workload;
 use crate::e2b::api::catalog::{self, Tagged};
 use crate::e2b::api::creation::to_completion;
 use crate::e2b::api::template_name::{TemplateName, parse_tags};

@@ -8,9 +8,9 @@ use sandkeeper_statemachine::limits::MAX_LABELS;
 use sandkeeper_statemachine::{
     AgentId, Facet, Label, Phase, Rejection, Sandbox, Search, StartOrder, StartPosition,
 };
+use sandkeeper_syntax::selector::{Selector, Term, Test};
 
 use super::{phase, phases};
-use crate::selector::{Selector, Term, Test};
 use crate::services::convert::Fields;
 use crate::services::convert::paging::DEFAULT_PAGE_SIZE;
 

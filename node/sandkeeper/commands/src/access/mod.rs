@@ -1,0 +1,9 @@
+//! The commands for credentials and certificates.
+
+pub mod contexts;
+pub mod key_holders;
+pub mod login;
+pub mod ssh_key;
+mod ssh_signature;
+pub mod token;
+pub mod whoami;

@@ -1,7 +1,0 @@
-//! The commands for namespaces, their quotas and their usage.
-
-pub mod list;
-pub mod quota;
-pub(super) mod ratios;
-pub mod usage;
-mod view;
