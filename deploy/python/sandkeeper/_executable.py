@@ -1,7 +1,10 @@
 """Finds the program that was installed with this package."""
 
+import sys
 from importlib.metadata import distributions
 from pathlib import Path
+
+_NAME = "sandkeeper.exe" if sys.platform == "win32" else "sandkeeper"
 
 
 def executable() -> Path:
@@ -11,9 +14,9 @@ def executable() -> Path:
     """
     site = Path(__file__).parent.parent
     # `pip install --target` moves the program here, and records a path that no longer holds.
-    candidates = [site / "bin" / "sandkeeper"]
+    candidates = [site / "bin" / _NAME]
     for distribution in distributions(name="sandkeeper", path=[str(site)]):
-        candidates += [site / file for file in distribution.files or [] if file.name == "sandkeeper"]
+        candidates += [site / file for file in distribution.files or [] if file.name == _NAME]
     for path in candidates:
         if path.is_file():
             return path.resolve()

@@ -30,7 +30,8 @@ from harbor.utils.path_filter import filter_paths_by_patterns
 
 from ._evals import cli, compose, container, launch, plain
 from ._evals.cache import Cache
-from ._evals.compose_files import ROOT, Project
+from ._evals.compose_files import Project
+from ._evals.paths import in_sandbox
 from ._evals.sandbox import Sandbox, Spec, slug
 from ._evals.service import Service
 
@@ -183,13 +184,13 @@ class Environment(ComposeServiceOpsMixin, BaseEnvironment):
         mounts = [docker.self_bind_mount(mount) for mount in self._mounts]
         documents = [
             _main_service(cpus=self._effective_cpus, mem_limit=memory),
-            (docker.COMPOSE_PREBUILT_PATH if image else docker.COMPOSE_BUILD_PATH).read_text(),
-            *(file.read_text() for file in self._compose_files),
+            (docker.COMPOSE_PREBUILT_PATH if image else docker.COMPOSE_BUILD_PATH).read_text("utf-8"),
+            *(file.read_text("utf-8") for file in self._compose_files),
             _main_service(environment=env),
         ]
         own = ComposeInfraEnvVars(
             main_image_name=slug(self.environment_name),
-            context_dir=f"{ROOT}{directory}",
+            context_dir=in_sandbox(directory),
             prebuilt_image_name=image,
             cpus=self._effective_cpus,
             memory=memory,

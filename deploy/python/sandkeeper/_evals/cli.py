@@ -7,6 +7,7 @@ import os
 import re
 import signal
 import subprocess
+import sys
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -23,7 +24,17 @@ DEADLINE = "--deadline=2m"
 _OWN_VARIABLE = re.compile(
     r"SANDKEEPER_.*|HOME|PATH|LD_(PRELOAD|LIBRARY_PATH|AUDIT|DEBUG)|SSL_CERT_(FILE|DIR)"
     r"|XDG_[A-Z]+_(HOME|DIRS?)|RUST_(LOG|BACKTRACE)|REGISTRY_AUTH_FILE|DOCKER_CONFIG"
+    r"|(LOCAL)?APPDATA|USERPROFILE|SYSTEMROOT|TE?MP",
+    re.IGNORECASE if sys.platform == "win32" else 0,
 )
+
+# The framework decides what Ctrl-C cancels, so the program gets its own session, or its own group on Windows.
+if sys.platform == "win32":
+    _CREATION_FLAGS = subprocess.CREATE_NEW_PROCESS_GROUP
+    _INTERRUPT = signal.CTRL_BREAK_EVENT
+else:
+    _CREATION_FLAGS = 0
+    _INTERRUPT = signal.SIGINT
 
 _program = cache(executable)
 
@@ -121,9 +132,12 @@ async def run(
     stdout: int | IO[bytes] = subprocess.PIPE,
     stderr: int = subprocess.PIPE,
     limit: int = OUTPUT_LIMIT,
-    on_cancel: signal.Signals = signal.SIGKILL,
+    cleans_up: bool = False,
 ) -> Result:
-    """Run the program, and keep the last `limit` bytes of each output stream."""
+    """Run the program, and keep the last `limit` bytes of each output stream.
+
+    A cancellation kills the program, or interrupts one that `cleans_up`.
+    """
     process = await asyncio.create_subprocess_exec(
         _program(),
         *arguments,
@@ -131,8 +145,8 @@ async def run(
         stdin=subprocess.PIPE if isinstance(stdin, bytes) else stdin,
         stdout=stdout,
         stderr=stderr,
-        # The framework decides what Ctrl-C cancels.
         start_new_session=True,
+        creationflags=_CREATION_FLAGS,
     )
     try:
         if process.stdin and isinstance(stdin, bytes):
@@ -141,16 +155,27 @@ async def run(
         outputs = await asyncio.gather(_tail(process.stdout, limit), _tail(process.stderr, limit))
         return Result(await process.wait(), *outputs)
     except BaseException:
-        with suppress(ProcessLookupError):
-            process.send_signal(on_cancel)
+        _stop(process, cleans_up)
         with suppress(TimeoutError):
             await asyncio.wait_for(process.wait(), 10)
         raise
 
 
+def _stop(process: asyncio.subprocess.Process, cleans_up: bool) -> None:
+    if cleans_up:
+        # On Windows, this fails without a console.
+        with suppress(OSError):
+            return process.send_signal(_INTERRUPT)
+    with suppress(ProcessLookupError):
+        process.kill()
+
+
 def run_blocking(*arguments: str, deadline: str = DEADLINE) -> Result:
     """Make one request without the event loop."""
-    ended = subprocess.run([_program(), deadline, *arguments], capture_output=True, start_new_session=True)
+    command = [str(_program()), deadline, *arguments]
+    ended = subprocess.run(
+        command, capture_output=True, start_new_session=True, creationflags=_CREATION_FLAGS
+    )
     return Result(ended.returncode, ended.stdout, ended.stderr)
 
 

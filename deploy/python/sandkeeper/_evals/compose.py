@@ -17,7 +17,8 @@ from typing import Any
 from . import cli, devices, docker_images, images
 from .cache import Cache
 from .cli import SandkeeperError
-from .compose_files import ROOT, Project, template
+from .compose_files import Project, template
+from .paths import ROOT, local
 from .sandbox import Sandbox, Spec
 from .service import Service
 
@@ -72,8 +73,8 @@ async def up(
         service.pop("build", None)
         service.update(image=loaded[built[name]], pull_policy="never")
     for path in _mounted_paths(model):
-        if path.startswith(f"{ROOT}/") and (local := Path(path.removeprefix(ROOT))).exists():
-            await sandbox.upload(local, path)
+        if path.startswith(f"{ROOT}/") and (source := Path(local(path))).exists():
+            await sandbox.upload(source, path)
     await _run(sandbox, "write the Compose file", ["sh", "-c", f"cat >{_FILE}"], json.dumps(model).encode())
     try:
         await _run(sandbox, "start the services", [*COMMAND, "up", "--detach"])
@@ -127,7 +128,7 @@ async def _build(services: dict[str, Any], cache: Cache) -> dict[str, str]:
     # A service may name the image that another one builds.
     for name, service in sorted(services.items(), key=lambda item: "build" not in item[1]):
         if "build" in service:
-            section = json.loads(json.dumps(service["build"]).replace("$$", "$").replace(f'"{ROOT}/', '"/'))
+            section = _for_this_machine(service["build"])
             built[name] = by_tag[service.get("image")] = await images.build(cache, name, section)
         else:
             built[name] = by_tag.get(service["image"]) or await images.fetch(cache, service["image"])
@@ -163,3 +164,12 @@ async def _wait_until_healthy(sandbox: Sandbox, accept_unhealthy: bool) -> dict[
 
 async def _run(sandbox: Sandbox, action: str, command: list[str], stdin: bytes = b"") -> str:
     return (await sandbox.exec(command, user="0", timeout=_STEP_TIMEOUT, stdin=stdin)).check(action)
+
+
+def _for_this_machine(node: Any) -> Any:  # noqa: ANN401
+    """A part of the model with local paths, and without Compose's escape for `$`."""
+    if isinstance(node, dict):
+        return {_for_this_machine(key): _for_this_machine(value) for key, value in node.items()}
+    if isinstance(node, list):
+        return [_for_this_machine(value) for value in node]
+    return local(node.replace("$$", "$")) if isinstance(node, str) else node

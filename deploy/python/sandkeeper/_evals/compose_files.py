@@ -16,10 +16,9 @@ from typing import Any
 import yaml
 
 from .cache import Cache
+from .paths import in_sandbox, local
 from .sandbox import Sandbox
 
-# In a sandbox, the local file /a/b is ROOT/a/b. Paths that were relative therefore start with ROOT.
-ROOT = "/var/lib/eval"
 TEMPLATE_VARIABLE = "SANDKEEPER_EVAL_DOCKER_TEMPLATE"
 _YAML = (".yaml", ".yml", ".json")
 _KEYS_WITH_FILES = {"env_file", "extends", "include", "label_file"}
@@ -45,7 +44,8 @@ class Project:
 
     async def _resolve(self, framework: str) -> str:
         files = {self.directory / f".compose-{i}.yaml": text for i, text in enumerate(self.documents)}
-        command = ["docker", "compose", "--project-name=eval", *(f"--file={ROOT}{file}" for file in files)]
+        command = ["docker", "compose", "--project-name=eval"]
+        command += [f"--file={in_sandbox(file)}" for file in files]
         for text in self.documents:
             self._add_named_files(files, self.directory, text)
         used = {name for path, text in files.items() for name in _variables(_parse(path, text))} - {"PATH"}
@@ -66,10 +66,10 @@ class Project:
     def _add_named_files(self, files: dict[Path, str], directory: Path, document: str) -> None:
         """Add what Compose reads besides the document. The whole directory may be large."""
         for name in [".env", *_file_names(yaml.load(document, yaml.BaseLoader))]:
-            name = Template(name).safe_substitute({**os.environ, **self.variables}).removeprefix(ROOT)
+            name = local(Template(name).safe_substitute({**os.environ, **self.variables}))
             path = Path(os.path.normpath(directory / name))
             if path not in files and path.is_file():
-                files[path] = path.read_text()
+                files[path] = path.read_text("utf-8")
                 if path.suffix in _YAML:
                     self._add_named_files(files, path.parent, files[path])
 
@@ -111,7 +111,7 @@ def _archive(files: dict[Path, str]) -> bytes:
     buffer = BytesIO()
     with tarfile.open(fileobj=buffer, mode="w") as archive:
         for path, text in files.items():
-            entry = tarfile.TarInfo(f".{ROOT}{path}")
+            entry = tarfile.TarInfo(f".{in_sandbox(path)}")
             entry.size = len(text.encode())
             archive.addfile(entry, BytesIO(text.encode()))
     return buffer.getvalue()

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import hashlib
 import json
-import signal
 from pathlib import Path
 from typing import Any
 
@@ -34,7 +33,7 @@ async def build(cache: Cache, name: str, section: dict[str, Any]) -> str:
         raise ValueError(f"cannot build {name}: build.{unknown[0]} is not supported; use a prebuilt image")
     context, inline = section["context"], section.get("dockerfile_inline", "")
     file = section.get("dockerfile", "Dockerfile")
-    flags = [f"--file={'-' if inline else Path(context, file) if context.startswith('/') else file}"]
+    flags = [f"--file={'-' if inline else Path(context, file) if Path(context).anchor else file}"]
     flags += cli.flags({flag: section.get(key) for key, flag in _FLAGS.items()})
     # A task cannot ask for the network of the agent's host.
     flags += ["--network=none"] if section.get("network") == "none" else []
@@ -65,7 +64,7 @@ async def _build(
     command = ["image", "build", "--quiet", f"--tag=eval/{slug(name)}:{tag}", *arguments]
 
     async def run() -> str:
-        built = await cli.run(*command, env=env, stdin=dockerfile.encode(), on_cancel=signal.SIGINT)
+        built = await cli.run(*command, env=env, stdin=dockerfile.encode(), cleans_up=True)
         return built.check(f"build {name}").strip()
 
     return await cache.get(tag, run)

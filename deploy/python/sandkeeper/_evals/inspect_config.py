@@ -27,7 +27,7 @@ def project(config: object, metadata: dict[str, str]) -> Project:
     path = Path(config).resolve()
     if is_dockerfile(config):
         return _idle_service(path.parent, build={"dockerfile": path.name})
-    text = path.read_text()
+    text = path.read_text("utf-8")
     named = {f"SAMPLE_METADATA_{key.replace(' ', '_').upper()}": value for key, value in metadata.items()}
     return Project(path.parent, [text], {name: str(value) for name, value in named.items() if name in text})
 

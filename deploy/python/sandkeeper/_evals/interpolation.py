@@ -61,7 +61,7 @@ class Reader:
         for name, value in project.variables.items():
             self._values[name] = Private(value) if is_secret(name) else value
         dotenv = project.directory / ".env"
-        self._dotenv = dotenv.read_text(errors="replace") if dotenv.is_file() else ""
+        self._dotenv = dotenv.read_text("utf-8", errors="replace") if dotenv.is_file() else ""
 
     def document(self, text: str) -> dict[str, Any]:
         """A Compose file without its own extensions and those of its services."""
@@ -90,7 +90,7 @@ class Reader:
     def env_files(self, names: str | list[str]) -> dict[str, str]:
         variables: dict[str, str] = {}
         for name in [names] if isinstance(names, str) else names:
-            for line in Path(self._directory, name).read_text().split("\n"):
+            for line in Path(self._directory, name).read_text("utf-8").split("\n"):
                 if match := _ENV_LINE.fullmatch(line):
                     variables[match[1]] = Private(match[2])
                 elif line and not line.startswith("#"):

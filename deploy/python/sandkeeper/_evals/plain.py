@@ -13,9 +13,10 @@ import yaml
 
 from . import devices
 from .compose import limits
-from .compose_files import ROOT, Project
+from .compose_files import Project
 from .health import from_compose
 from .interpolation import NeedsDocker, Private, Reader, words
+from .paths import local
 from .sandbox import Spec
 
 _APPLIED = {
@@ -162,7 +163,7 @@ def _merge(base: dict[str, Any], override: dict[str, Any]) -> dict[str, Any]:
 
 def _build(section: dict[str, Any], directory: Path) -> dict[str, Any]:
     _require_only(section, _BUILD_KEYS)
-    context = section.get("context", ".").removeprefix(ROOT)
+    context = local(section.get("context", "."))
     return {**section, "context": context if "://" in context else str(directory / context)}
 
 

@@ -12,6 +12,7 @@ import os
 import re
 import shlex
 import subprocess
+import sys
 import threading
 import time
 import uuid
@@ -29,8 +30,9 @@ LABEL = "eval"
 # The last output of `exec --usage` if the command ran.
 _EXIT_RECORD = re.compile(rb'\{"exit_code":\d+,"usage":\{[^{}]*\}[^{}]*\}\n\Z')
 _EXIT_RECORD_SIZE = 4096
-# The API accepts fewer bytes of arguments than Linux does.
-_LARGE_COMMAND = 512 << 10
+# The API accepts fewer bytes of arguments than Linux does. A command line has at most 32,767 characters on
+# Windows, and quoting can double them.
+_LARGE_COMMAND = 12 << 10 if sys.platform == "win32" else 512 << 10
 _START_DEADLINE = "--deadline=25h"
 _COPY_DEADLINE = "--deadline=1h"
 # A request that takes more seconds than this has waited for the cluster.
