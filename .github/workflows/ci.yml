@@ -117,6 +117,35 @@ jobs:
           compression-level: 0
           if-no-files-found: error
 
+  # The clients for macOS and Windows. These runners cannot start a cluster.
+  client:
+    if: github.ref_type == 'tag' || github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
+    strategy:
+      fail-fast: false
+      matrix:
+        runner: [macos-15, macos-15-intel, windows-2025]
+    runs-on: ${{ matrix.runner }}
+    timeout-minutes: 120
+    env:
+      RUSTUP_TOOLCHAIN: "1.100"
+    steps:
+      - uses: actions/checkout@v7
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.13"
+      - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal --component clippy
+      - run: cargo clippy --locked --package sandkeeper -- -D warnings
+      - run: python deploy/packaging/client.py
+      - run: python deploy/packaging/client_check.py target/artifacts
+      - uses: actions/upload-artifact@v7
+        with:
+          name: build-${{ matrix.runner }}
+          path: target/artifacts
+          compression-level: 0
+          if-no-files-found: error
+
   # The one test that needs a file from another machine.
   arm64:
     needs: build
@@ -133,15 +162,15 @@ jobs:
       - run: SANDKEEPER_TEST_ARM64_WHEEL=$(echo /tmp/arm64/*.whl) .ci/run guests --only arm64
 
   merge:
-    needs: build
+    needs: [build, client]
     runs-on: ubuntu-24.04
     timeout-minutes: 15
     steps:
       - uses: actions/download-artifact@v8
         with:
           pattern: build-*
-      # Both builds have a THIRD-PARTY.txt. The check fails if they differ.
-      - name: Merge the architectures
+      # Both builds for Linux have a THIRD-PARTY.txt. The check fails if they differ.
+      - name: Merge the systems and architectures
         run: |
           mkdir release
           for build in build-*; do cp "$build"/* release; done

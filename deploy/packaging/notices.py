@@ -1,4 +1,7 @@
-"""Prints the crates that the program depends on, with their licenses and license files."""
+"""Prints the crates that the program depends on, with their licenses and license files.
+
+The arguments are Rust's names of the targets, by default those of Linux.
+"""
 
 import json
 import re
@@ -11,7 +14,7 @@ from pathlib import Path
 ROOT = Path(__file__).resolve().parents[2]
 LICENSE_FILE = re.compile(r"(licen[cs]e|copying|copyright|notice)(?!.*\.(rs|py|sh)$)", re.IGNORECASE)
 # One list serves the files of both architectures.
-TARGETS = ["--target=x86_64-unknown-linux-gnu", "--target=aarch64-unknown-linux-gnu"]
+LINUX = ["x86_64-unknown-linux-gnu", "aarch64-unknown-linux-gnu"]
 HEADING = """\
 Sandkeeper is built from the Rust standard library (MIT OR Apache-2.0) and these unmodified crates.
 The source of each is at https://crates.io/crates/NAME/VERSION. Their license files follow the list.
@@ -31,8 +34,9 @@ def license_texts(crate: Path) -> Iterator[str]:
 
 
 def main() -> None:
+    targets = [f"--target={target}" for target in sys.argv[1:] or LINUX]
     # `cargo metadata` alone would include the dependencies of tests and of other platforms.
-    tree = cargo("tree", "--package=sandkeeper", "--edges=normal", "--prefix=none", *TARGETS)
+    tree = cargo("tree", "--package=sandkeeper", "--edges=normal", "--prefix=none", *targets)
     used = {tuple(line.split()[:2]) for line in tree.splitlines()}
     users: defaultdict[str, set[str]] = defaultdict(set)
     print(HEADING)
