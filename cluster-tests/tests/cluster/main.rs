@@ -33,6 +33,7 @@ mod installation;
 mod interleavings;
 mod inventories;
 mod kubernetes;
+mod laptops;
 mod leaders;
 mod life;
 mod lists;

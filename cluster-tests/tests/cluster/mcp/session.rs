@@ -18,8 +18,15 @@ pub struct Session {
 impl Session {
     /// Starts a server with these arguments, and completes the handshake.
     pub async fn start(cluster: &Cluster, token: &str, line: &str) -> Self {
-        let mut command = Command::from(cluster.command(line));
-        command.env("SANDKEEPER_TOKEN", token).env("RUST_LOG", "trace").kill_on_drop(true);
+        let mut command = cluster.command(line);
+        command.env("SANDKEEPER_TOKEN", token).env("RUST_LOG", "trace");
+        Self::with_command(command).await
+    }
+
+    /// Starts a server, and completes the handshake.
+    pub async fn with_command(command: std::process::Command) -> Self {
+        let mut command = Command::from(command);
+        command.kill_on_drop(true);
         let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
         let (stdin, stdout) = (child.stdin.take().unwrap(), child.stdout.take().unwrap());
         let mut session = Self { child, stdin, stdout: BufReader::new(stdout).lines(), last_id: 0 };
