@@ -18,7 +18,9 @@ use crate::attributes::{Attributes, Owner};
 use crate::entry::{Access, Kind};
 use crate::error::ArchiveError;
 use crate::install::{Installed, Move};
-use crate::os::{Handle, effective_user, is_directory_error, resolve_trusted, set_directory_mode};
+use crate::os::{
+    Handle, effective_user, is_directory_error, remove_tree, resolve_trusted, set_directory_mode,
+};
 
 /// The names of all temporary files begin with this.
 pub const TEMPORARY_PREFIX: &str = ".sandkeeper-tmp-";
@@ -286,8 +288,7 @@ impl Staging {
             }
         }
         for (path, staged) in std::mem::take(&mut self.staged) {
-            let path = self.base.join(path.with_file_name(staged));
-            let _ = fs::remove_file(&path).or_else(|_| fs::remove_dir_all(&path));
+            let _ = remove_tree(&self.base.join(path.with_file_name(staged)));
         }
     }
 }

@@ -41,6 +41,7 @@ async fn refused_names(laptop: &Laptop) {
         ("touch C:outside", "C:outside", "Windows cannot store"),
         ("touch kept:stream", "kept:stream", "Windows cannot store"),
         ("touch aux.c", "aux.c", "the name of a device"),
+        ("mkdir d; touch d/a z:z; chmod 444 A d/a", "z:z", "Windows cannot store"),
         ("touch kept.", "kept.", "ends with a dot"),
         ("touch Readme readme", "readme", "differs from it only in case"),
         ("mkdir d; touch d/Ü d/ü", "d/ü", "differs from it only in case"),

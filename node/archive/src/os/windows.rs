@@ -89,18 +89,32 @@ impl Handle {
     }
 
     pub fn remove(&self, name: &OsStr) -> io::Result<()> {
-        let path = self.0.join(name);
-        match fs::remove_file(&path) {
-            // A link to a directory is removed like one.
-            Err(_) if path.is_symlink() => fs::remove_dir(path),
-            // Only a local NTFS disk removes a file that is read-only.
-            Err(error) if error.kind() == ErrorKind::PermissionDenied => {
-                os::set_mode(&open_attributes(&path)?, WRITABLE_MODE)?;
-                fs::remove_file(path)
-            }
-            removed => removed,
-        }
+        remove_file(&self.0.join(name))
     }
+}
+
+fn remove_file(path: &Path) -> io::Result<()> {
+    match fs::remove_file(path) {
+        // A link to a directory is removed like one.
+        Err(_) if path.is_symlink() => fs::remove_dir(path),
+        // Only a local NTFS disk removes a file that is read-only.
+        Err(error) if error.kind() == ErrorKind::PermissionDenied => {
+            os::set_mode(&open_attributes(path)?, WRITABLE_MODE)?;
+            fs::remove_file(path)
+        }
+        removed => removed,
+    }
+}
+
+pub(crate) fn remove_tree(path: &Path) -> io::Result<()> {
+    if !path.symlink_metadata()?.is_dir() {
+        return remove_file(path);
+    }
+    // The limit on an entry's name bounds the depth.
+    for entry in fs::read_dir(path)? {
+        remove_tree(&entry?.path())?;
+    }
+    fs::remove_dir(path)
 }
 
 /// Opens a file or directory to change its times or its attribute "read-only".

@@ -24,6 +24,11 @@ pub(crate) fn is_directory_error() -> io::Error {
     Errno::ISDIR.into()
 }
 
+/// Removes a file, a link, or a directory with all that is in it.
+pub(crate) fn remove_tree(path: &Path) -> io::Result<()> {
+    fs::remove_file(path).or_else(|_| fs::remove_dir_all(path))
+}
+
 pub(crate) fn set_directory_mode(path: &Path, mode: u32) -> io::Result<()> {
     fs::set_permissions(path, Permissions::from_mode(mode))
 }
