@@ -14,6 +14,7 @@ const SENSITIVE_PARTS: [&str; 4] = ["password", "passwd", "passphrase", "secret"
 const SENSITIVE_ENDS: [&str; 8] =
     ["token", "_key", "apikey", "_pass", "_pwd", "_auth", "credential", "credentials"];
 const QUOTES: [char; 2] = ['"', '\''];
+const BLANKS: [char; 2] = [' ', '\t'];
 
 pub(crate) fn is_sensitive(name: &str) -> bool {
     let lower = name.to_ascii_lowercase().replace('-', "_");
@@ -51,6 +52,7 @@ fn split_name(text: &str) -> (&str, &str) {
 pub(crate) fn find(text: &str, is_script: bool) -> Vec<Range<usize>> {
     let finder = if is_script { in_script } else { in_output };
     let mut found = after_each(text, "=", finder);
+    found.extend(after_each(text, "=", spaced_value));
     found.extend(after_each(text, ":", quoted_value));
     found.extend(after_each(text, ": ", field_value));
     found.extend(after_each(text, "uthorization: ", |_, after| Some(0..field_length(after))));
@@ -59,6 +61,21 @@ pub(crate) fn find(text: &str, is_script: bool) -> Vec<Range<usize>> {
         found.extend(command_variables(text));
     }
     found
+}
+
+/// Finds the value in `password = VALUE`, as in `~/.aws/credentials` and other INI files.
+fn spaced_value(before: &str, after: &str) -> Option<Range<usize>> {
+    let (prefix, name) = split_name(before.trim_end_matches(BLANKS));
+    let value = after.trim_start_matches(BLANKS);
+    let is_operator = after.starts_with(['=', '>', '~']);
+    // A quoted value is left to `quoted_value`, which keeps the quotes.
+    if !before.ends_with(BLANKS) || !is_sensitive(name) || is_operator || value.starts_with(QUOTES) {
+        return None;
+    }
+    let indentation = prefix.trim_end_matches(BLANKS);
+    let begins_line = indentation.is_empty() || indentation.ends_with('\n');
+    let start = after.len() - value.len();
+    Some(start..start + if begins_line { line_length(value) } else { field_length(value) })
 }
 
 /// Finds the value in `X-Api-Key: VALUE` and `password: VALUE`, at the start of a line or of a quoted text.

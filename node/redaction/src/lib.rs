@@ -7,6 +7,7 @@ mod assignments;
 mod e2b_key;
 mod formats;
 mod redactor;
+mod service_keys;
 mod shell;
 #[cfg(test)]
 mod tests;

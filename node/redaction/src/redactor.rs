@@ -6,7 +6,7 @@ use std::collections::{BTreeSet, HashSet};
 use std::fmt;
 use std::ops::Range;
 
-use crate::{assignments, formats};
+use crate::{assignments, formats, service_keys};
 
 /// Stands in for a secret.
 pub const REDACTED: &str = "[redacted]";
@@ -26,7 +26,7 @@ const PART_BYTES: usize = 16;
 pub enum TextKind {
     /// An error or a line of a log. Its advice may have `KEY=VALUE`, which stays.
     Message,
-    /// A program's output or source. It loses the values of names such as `PASSWORD` and `api_key`.
+    /// A program's output or source. It loses the values of names such as `PASSWORD` and `api_key`, and the keys of well-known services.
     Output,
     /// A shell's command line. It loses the values of environment variables too.
     Script,
@@ -150,10 +150,12 @@ impl<'a> Search<'a> {
     /// The secrets in their order. Those that overlap or touch are joined.
     fn find(&self, text: &str, kind: TextKind) -> Vec<Range<usize>> {
         let mut found = formats::find(text);
-        found.extend(match kind {
-            TextKind::Message => formats::mistyped_values(text),
-            TextKind::Output | TextKind::Script => assignments::find(text, kind == TextKind::Script),
-        });
+        if kind == TextKind::Message {
+            found.extend(formats::mistyped_values(text));
+        } else {
+            found.extend(assignments::find(text, kind == TextKind::Script));
+            found.extend(service_keys::find(text));
+        }
         found.extend(self.known_values(text));
         found.retain(|secret| !secret.is_empty());
         found.sort_by_key(|secret| secret.start);

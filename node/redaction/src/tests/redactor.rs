@@ -45,6 +45,33 @@ fn output_loses_the_values_of_sensitive_names() {
 }
 
 #[test]
+fn settings_lose_values_that_follow_a_blank() {
+    let cases = [
+        "[default]\nregion = eu\naws_secret_access_key = <<a/b+c>>\n\tpassword\t=<<it's a b>>\nuser = me",
+        "echo 'password = <<a b>>' >~/.my.cnf",
+        "password = \"<<a>>\" # of the database",
+        "password =\nuser = me",
+        "token == a; token => b; token != c; key = d; max_tokens = 5",
+    ];
+    for kind in [TextKind::Output, TextKind::Script] {
+        check(&Redactor::default(), kind, &cases);
+    }
+}
+
+#[test]
+fn keys_of_services_are_hidden_but_similar_names_are_not() {
+    let mixed = "aB3".repeat(8);
+    let hex = "0a".repeat(16);
+    let cases: [&str; _] = [
+        &format!("ghp_<<{mixed}>>, 'sk-<<proj-{mixed}_{mixed}>>' sk-<<{hex}>> /hf_<<{mixed}>>"),
+        &format!("Bearer eyJ<<{mixed}.eyJ{mixed}.{mixed}>> eyJ{mixed}"),
+        &format!("task-{mixed} ghp_Short npm_package_dependencies_left_pad hf_hub_download_with_a_long_name"),
+        "sk-learn-example-for-beginners",
+    ];
+    check(&Redactor::default(), TextKind::Output, &cases);
+}
+
+#[test]
 fn known_values_and_their_long_parts_are_hidden() {
     let mut redactor = Redactor::default();
     redactor.add_secrets(&["hunter2\n", "yes", "0123456789abcdefghijklmnöpqrstuvwxyz"].map(str::to_owned));
@@ -98,6 +125,8 @@ fn any_text_can_be_redacted() {
         "://",
         "@",
         "skt_",
+        "sk-",
+        "eyJ",
         "PRIVATE KEY-----",
         "-----BEGIN",
         "-e",
