@@ -110,6 +110,13 @@ impl Draft {
                 if owner.is_none() {
                     key.boxes_of = known.boxes_of;
                 }
+                let gains_boxes = key.boxes_of.is_some() && key.boxes_of != known.boxes_of;
+                if gains_boxes && is_permanent(known) && key.origin != SshKeyOrigin::Admin {
+                    return Err(Rejection::FailedPrecondition(format!(
+                        "key {} outlasts your credentials, so only an admin can give it the boxes of another key",
+                        public.id()
+                    )));
+                }
                 if is_permanent(known) || is_same {
                     // A key from before the cluster had devices gets that grant when its own origin adds it again.
                     let gained = key.grants.devices.filter(|()| key.origin == known.origin);

@@ -320,6 +320,20 @@ fn an_unverified_key_gets_no_boxes_of_another() {
 }
 
 #[test]
+fn only_an_admin_gives_boxes_to_a_key_that_outlasts_tokens() {
+    let mut world = World::secured();
+    let user = world.user("default");
+    for number in [1, 2] {
+        world.must(add("default", key(number)));
+    }
+    assert_eq!(world.denied(&user, add_for(2, 1)), "FAILED_PRECONDITION");
+    world.must(add_for(2, 1));
+    assert_eq!(world.events_of(&user, add_for(2, 1)), 0);
+    world.call(&user, add_for(2, 2)).unwrap();
+    assert_eq!(world.resolve(&key(2)).unwrap().boxes_of, None);
+}
+
+#[test]
 fn new_labels_keep_the_owner_of_a_box() {
     let mut world = World::new();
     world.must(Command::CreateSandbox(box_of(1).into()));
