@@ -12,7 +12,7 @@ use prost::Message;
 use prost_types::field_descriptor_proto::Type;
 use prost_types::{EnumDescriptorProto, FileDescriptorSet};
 
-const FILES: [&str; 32] = [
+const FILES: [&str; 34] = [
     "sandkeeper/v1/options.proto",
     "sandkeeper/v1/common.proto",
     "sandkeeper/v1/task.proto",
@@ -43,6 +43,8 @@ const FILES: [&str; 32] = [
     "sandkeeper/v1/access.proto",
     "sandkeeper/v1/namespace.proto",
     "sandkeeper/v1/ssh_key.proto",
+    "sandkeeper/v1/login.proto",
+    "sandkeeper/v1/owner.proto",
     "sandkeeper/v1/certificate.proto",
     "sandkeeper/internal/v1/peer.proto",
 ];
@@ -52,6 +54,7 @@ const FILES: [&str; 32] = [
 const HASHABLE: &[&str] = &[
     "ConfirmRestoreResponse",
     "CopyOrder",
+    "CreateTokenResponse",
     "EgressPlan",
     "EgressSources",
     "ForkSandboxRequest",
@@ -61,7 +64,9 @@ const HASHABLE: &[&str] = &[
     "Job",
     "JobResult",
     "ListTemplatesRequest",
+    "RotateTokenResponse",
     "SubmitJobResponse",
+    "Token",
     "UpdateCommand",
 ];
 

@@ -38,6 +38,9 @@ impl State {
                 format!("token {} was rotated; use its new secret", token.spec.name)
             }
             Some((token, TokenState::Active | TokenState::Used)) => return Ok(token),
+            Some((token, TokenState::Expired)) if token.login.is_some() => {
+                "the login has expired; sign in again".to_owned()
+            }
             Some((token, TokenState::Expired)) => {
                 format!("token {} has expired; ask an admin for a new one", token.spec.name)
             }

@@ -28,12 +28,13 @@ use crate::values::allotment::Allotment;
 use crate::values::ids::{
     AgentId, Generation, Label, RequestId, Revision, SandboxId, SandboxName, StreamKey, Timestamp,
 };
+use crate::values::owner::Owner;
 use crate::values::resources::Resources;
 use crate::values::text_map::{Labels, TextMap};
 use crate::version::{
     BACKUPS_SINCE, BOXES_SINCE, CALLBACKS_SINCE, DRAINS_SINCE, IMAGES_SINCE, JOBS_SINCE, KEPT_FILES_SINCE,
-    LAYERS_SINCE, PRESSURE_SINCE, REPAIRS_SINCE, TEAMS_SINCE, TEMPLATES_SINCE, TIME_CORRECTIONS_SINCE,
-    VOLUMES_SINCE, WAITS_SINCE,
+    LAYERS_SINCE, PEOPLE_SINCE, PRESSURE_SINCE, REPAIRS_SINCE, TEAMS_SINCE, TEMPLATES_SINCE,
+    TIME_CORRECTIONS_SINCE, VOLUMES_SINCE, WAITS_SINCE,
 };
 use crate::volume::{SnapshotEvent, VolumeEvent, VolumeSubject};
 
@@ -104,6 +105,9 @@ pub struct Subject {
     /// The volume or volume snapshot.
     #[serde(with = "tags::VolumeSubject")]
     pub volume: Option<Box<VolumeSubject>>,
+    /// The owner of the sandbox, job, volume, snapshot or SSH key. The history outlasts their records.
+    #[serde(with = "tags::Owner")]
+    pub owner: Option<Owner>,
     /// The agent.
     pub agent: Option<AgentId>,
 }
@@ -111,7 +115,7 @@ pub struct Subject {
 impl Subject {
     /// A sandbox, and the agent that the event concerns, if any.
     pub fn of_sandbox(id: &SandboxId, name: &SandboxName, agent: Option<AgentId>) -> Self {
-        Self { sandbox: Some((id.clone(), name.clone())), volume: None, agent }
+        Self { sandbox: Some((id.clone(), name.clone())), volume: None, owner: None, agent }
     }
 
     /// A volume or volume snapshot.
@@ -322,6 +326,8 @@ pub enum EventKind {
         /// See [`SharedSpec::lost_files`].
         is_lost: bool,
     },
+    /// The subject's volume or snapshot, or else its sandbox, now has the subject's owner.
+    OwnerChanged,
 }
 
 impl EventKind {
@@ -376,6 +382,7 @@ impl EventKind {
             Self::SandboxFilesKept(_) => KEPT_FILES_SINCE,
             Self::SandboxLayerChanged { .. } => LAYERS_SINCE,
             Self::Backup(_) => BACKUPS_SINCE,
+            Self::OwnerChanged => PEOPLE_SINCE,
             Self::TimeCorrected { .. } => TIME_CORRECTIONS_SINCE,
             Self::AgentDraining { .. } => DRAINS_SINCE,
             Self::AgentPressureChanged(_) => PRESSURE_SINCE,

@@ -43,6 +43,9 @@ pub use access::{
     SshCommand, SshEvent, SshHostKey, SshKey, SshKeyId, SshKeyOrigin, SshPublicKey, Token, TokenId,
     TokenProof, TokenSpec, TokenState, Usage,
 };
+pub use access::{
+    ClaimCondition, ClaimRule, Claims, Issuer, Login, PeopleCommand, PeopleEvent, Resource, SignIn,
+};
 pub use access::{EscrowedKey, MAX_ESCROWED_KEYS, Protection, ProtectionChange};
 pub use apply::Applied;
 pub use cluster::backups::{BackupChange, BackupSettings, Backups, StoredBackup};
@@ -100,6 +103,7 @@ pub use spec::shared_spec::{KeptLayer, RunLimit, Shape, SharedSpec, TemplateOrig
 pub use spec::{FailurePolicy, Mode, RUNTIME_CLASS_LABEL, SandboxSpec};
 pub use state::digest::{DIGEST_FORM, RecordSum, chain};
 pub use state::snapshot::{MAX_CHUNK_BYTES, SnapshotError, SnapshotPiece};
+pub use state::{Account, Credentials};
 pub use state::{
     Agent, AgentDevice, AgentStatus, BatchSandbox, Cluster, Consumption, CopyVerdict, DiskCapacity, Drain,
     Facet, FleetCapacity, FoundImage, Hashed, Held, Impossible, Job, JobGroup, JobProgress, JobQueue,
@@ -117,6 +121,7 @@ pub use values::ids::{
     RequestId, Revision, SandboxId, SandboxName, StreamKey, Term, Timestamp,
 };
 pub use values::overcommit::Overcommit;
+pub use values::owner::{Owner, Reach};
 pub use values::resources::{Capacity, Resources};
 pub use values::text_map::{Labels, TextMap};
 pub use version::{
@@ -125,7 +130,7 @@ pub use version::{
     SECURITY_SINCE, TAGGED_FIELDS_SINCE, TEAMS_SINCE, TEMPLATES_SINCE, VOLUMES_SINCE,
 };
 pub use version::{
-    DEVICES_SINCE, LAYERS_SINCE, PROTECTION_SINCE, RESERVATIONS_SINCE, TIME_CORRECTIONS_SINCE,
+    DEVICES_SINCE, LAYERS_SINCE, PEOPLE_SINCE, PROTECTION_SINCE, RESERVATIONS_SINCE, TIME_CORRECTIONS_SINCE,
 };
 pub use volume::{
     Checkpoint, CheckpointChange, CheckpointOffer, CopyFault, Damage, FaultKind, Fork, ForkMemory, HOME_PATH,

@@ -266,6 +266,9 @@ pub enum Rejection {
     /// A sandbox's files cannot be copied or kept, because it has no disk. Since version 18.
     #[error("{0}")]
     NeedsDisk(String),
+    /// There is no such issuer. Since version 19.
+    #[error("there is no issuer {0}; see `sandkeeper issuer list`")]
+    IssuerNotFound(Label),
 }
 
 impl Rejection {
@@ -313,6 +316,7 @@ impl Rejection {
             Self::Unauthenticated(_) => Reason::Unauthenticated,
             Self::PermissionDenied(_) => Reason::PermissionDenied,
             Self::QuotaExceeded { .. } => Reason::QuotaExceeded,
+            Self::IssuerNotFound(_) => Reason::IssuerNotFound,
             Self::TokenNotFound(_) => Reason::TokenNotFound,
             Self::TokenExists(_) => Reason::TokenExists,
             Self::TemplateNotFound(_) => Reason::TemplateNotFound,

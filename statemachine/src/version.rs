@@ -117,3 +117,6 @@ pub const RESERVATIONS_SINCE: u32 = 19;
 
 /// The first version in which agents offer devices, and sandboxes hold them.
 pub const DEVICES_SINCE: u32 = 19;
+
+/// The first version that has issuers, logins, owners and private namespaces, and records the use of tokens.
+pub const PEOPLE_SINCE: u32 = 19;

@@ -18,9 +18,18 @@ pub fn binary() -> &'static Path {
 /// A command for a program, without the client settings, credentials and contexts in the test's environment.
 pub fn command_of(program: &Path) -> Command {
     let mut command = Command::new(program);
-    for name in
-        ["CA_FILE", "CERT_FILE", "CONTEXT", "KEY_FILE", "NAMESPACE", "TLS", "TLS_DIR", "TOKEN", "TOKEN_FILE"]
-    {
+    for name in [
+        "CA_FILE",
+        "CERT_FILE",
+        "CONTEXT",
+        "JWT_FILE",
+        "KEY_FILE",
+        "NAMESPACE",
+        "TLS",
+        "TLS_DIR",
+        "TOKEN",
+        "TOKEN_FILE",
+    ] {
         command.env_remove(format!("SANDKEEPER_{name}"));
     }
     command.env("SANDKEEPER_CONTEXTS_FILE", "/dev/null");

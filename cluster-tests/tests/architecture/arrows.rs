@@ -26,7 +26,7 @@ use crate::workspace::{directory, is_test_crate, package, packages, read, root};
 const FOUNDATIONS: [&str; 2] = ["system", "vocabulary"];
 
 /// Each product crate, and the other product crates that it may depend on. Names omit the prefix `sandkeeper-`.
-const ARROWS: [(&str, &[&str]); 40] = [
+const ARROWS: [(&str, &[&str]); 41] = [
     (
         "agent",
         &[
@@ -53,7 +53,7 @@ const ARROWS: [(&str, &[&str]); 40] = [
     ("archive", &[]),
     ("async", &[]),
     ("builder", &["archive", "dockerfile", "proto"]),
-    ("cli-base", &["async", "client", "egress-rules", "proto", "transport"]),
+    ("cli-base", &["async", "client", "egress-rules", "oidc", "proto", "transport"]),
     ("client", &["pki", "proto", "redaction", "transport"]),
     // Only its tests use the state machine.
     (
@@ -67,6 +67,7 @@ const ARROWS: [(&str, &[&str]); 40] = [
             "egress-rules",
             "image-format",
             "mcp",
+            "oidc",
             "pki",
             "problems",
             "proto",
@@ -83,6 +84,7 @@ const ARROWS: [(&str, &[&str]); 40] = [
             "egress-rules",
             "failpoints",
             "macros",
+            "oidc",
             "pki",
             "proto",
             "redaction",
@@ -121,6 +123,7 @@ const ARROWS: [(&str, &[&str]); 40] = [
             "async",
             "client",
             "egress-rules",
+            "oidc",
             "pki",
             "proto",
             "redaction",
@@ -136,6 +139,7 @@ const ARROWS: [(&str, &[&str]); 40] = [
     ("load", &["client"]),
     ("macros", &[]),
     ("mcp", &["client", "egress-rules", "redaction"]),
+    ("oidc", &["proto", "redaction"]),
     ("pki", &[]),
     ("problems", &["cli-base", "client"]),
     ("proto", &["reasons", "redaction", "transport"]),

@@ -191,6 +191,15 @@ impl Client {
         Ok(Self { metadata: self.metadata.with_acting_token(token_id)?, ..self.clone() })
     }
 
+    /// Returns a clone that has the owner of the SSH key with this [ID](crate::v1::SshKey::id), while it is
+    /// [acting for](Self::acting_for) somebody. Its calls end when the key is removed.
+    ///
+    /// # Errors
+    /// If `key_id` is empty, or is not printable ASCII.
+    pub fn with_acting_ssh_key(&self, key_id: &str) -> Result<Self, ConfigError> {
+        Ok(Self { metadata: self.metadata.with_acting_ssh_key(key_id)?, ..self.clone() })
+    }
+
     /// Returns a client whose reads outlast the overlap of a rotation of its token, as an open call does. `gateway` must have
     /// the role `gateway`, and vouches that the reads continue a request that began in time.
     pub fn continued_by(&self, gateway: &Self) -> Self {

@@ -77,3 +77,5 @@ pub const PROTECTION: u64 = 19;
 pub const RESERVATIONS: u64 = 19;
 /// The option `devices`, the grant `devices`, and a quota's limit on devices.
 pub const DEVICES: u64 = 19;
+/// Issuers, logins, owners and private namespaces.
+pub const PEOPLE: u64 = 19;

@@ -20,6 +20,7 @@ use crate::telemetry::metrics::Metrics;
 use crate::template_id::template_id;
 use crate::tokens::identities::Identities;
 use crate::tokens::lookups::Lookups;
+use crate::tokens::providers::Providers;
 use crate::tokens::signing::{Issuer, SigningKey};
 
 /// For how many sandboxes [`SandboxFacts`] is cached. A full cache is emptied.
@@ -52,6 +53,7 @@ struct Shared {
     /// By namespace.
     rules: Cache<Arc<v1::SandboxRules>, !>,
     identities: Identities,
+    providers: Providers,
     /// By sandbox id. Warm instances are left out, because a claim may change their namespace.
     facts: Mutex<HashMap<String, SandboxFacts>>,
     lookups: Lookups,
@@ -73,6 +75,7 @@ impl Gateway {
         let deadline = client.deadline();
         Self(Arc::new(Shared {
             capacity: Capacity::new(&config),
+            providers: Providers::default(),
             config,
             client,
             key: key.into(),
@@ -123,6 +126,10 @@ impl Gateway {
 
     pub(crate) fn identities(&self) -> &Identities {
         &self.0.identities
+    }
+
+    pub(crate) fn providers(&self) -> &Providers {
+        &self.0.providers
     }
 
     pub(crate) fn capacity(&self) -> &Capacity {

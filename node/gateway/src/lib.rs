@@ -14,6 +14,7 @@ mod gateway;
 mod judge;
 mod judge0;
 mod preview;
+mod rate;
 mod registry;
 mod request;
 mod rest;

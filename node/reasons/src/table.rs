@@ -76,6 +76,10 @@ reasons! {
     SnapshotNotFound = "SNAPSHOT_NOT_FOUND", NotFound, Never;
     /// There is no such token.
     TokenNotFound = "TOKEN_NOT_FOUND", NotFound, Never;
+    /// There is no such issuer.
+    IssuerNotFound = "ISSUER_NOT_FOUND", NotFound, Never;
+    /// No owner has this name.
+    OwnerNotFound = "OWNER_NOT_FOUND", NotFound, Never;
     /// There is no such template.
     TemplateNotFound = "TEMPLATE_NOT_FOUND", NotFound, Never;
     /// There is no such SSH key.
@@ -170,6 +174,8 @@ reasons! {
     TooManyCalls = "TOO_MANY_CALLS", ResourceExhausted, Later;
     /// The caller has exceeded its rate of requests.
     RateLimited = "RATE_LIMITED", ResourceExhausted, Later;
+    /// The keys of an issuer cannot be fetched from its provider.
+    ProviderUnreachable = "PROVIDER_UNREACHABLE", FailedPrecondition, Never;
     /// The create stream has too many unacknowledged responses.
     StreamWindowFull = "STREAM_WINDOW_FULL", ResourceExhausted, Later;
     /// The node has needed the memory of an unfinished request.

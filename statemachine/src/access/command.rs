@@ -4,6 +4,7 @@ use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
 
 use super::egress::{EgressCommand, EgressEvent};
+use super::people::{PeopleCommand, PeopleEvent};
 use super::principal::Role;
 use super::protection::ProtectionChange;
 use super::quota::{Quota, QuotaChange};
@@ -11,10 +12,12 @@ use super::rules::{RulesChange, SandboxRules};
 use super::sealed::Reencryption;
 use super::ssh::{SshCommand, SshEvent};
 use super::token::{Joined, MAX_JOIN_TTL_NANOS, MAX_JOIN_USES, Rotation, TokenSpec};
+use crate::encoding::tags;
 use crate::values::ids::{Digest, Label, Timestamp};
+use crate::values::owner::Owner;
 use crate::version::{
-    BOXES_SINCE, DERIVED_ACCESS_SINCE, DISPOSABLE_AGENTS_SINCE, KEY_ROTATION_SINCE, PROTECTION_SINCE,
-    SECURITY_SINCE, TEAMS_SINCE,
+    BOXES_SINCE, DERIVED_ACCESS_SINCE, DISPOSABLE_AGENTS_SINCE, KEY_ROTATION_SINCE, PEOPLE_SINCE,
+    PROTECTION_SINCE, SECURITY_SINCE, TEAMS_SINCE,
 };
 
 /// An access control command.
@@ -89,6 +92,8 @@ pub enum AccessCommand {
     Reencrypt(Vec<Reencryption>),
     /// Change how the cluster is protected.
     Protect(ProtectionChange),
+    /// A command about issuers, logins or owners.
+    People(PeopleCommand),
 }
 
 /// What happened to access.
@@ -99,6 +104,9 @@ pub enum AccessEvent {
     TokenCreated {
         /// The token.
         spec: TokenSpec,
+        /// See [`crate::Token::creators`].
+        #[serde(with = "tags::Creators")]
+        creators: Option<Vec<Owner>>,
         /// When it expires.
         expires: Option<Timestamp>,
     },
@@ -147,6 +155,9 @@ pub enum AccessEvent {
         hash: Digest,
         /// Its earlier secrets. If it keeps none, it loses its signing key too.
         rotation: Box<Rotation>,
+        /// See [`crate::Token::creators`].
+        #[serde(with = "tags::Creators")]
+        creators: Option<Vec<Owner>>,
         /// When it expires, and with it its SSH keys.
         expires: Option<Timestamp>,
     },
@@ -161,6 +172,8 @@ pub enum AccessEvent {
     Reencrypted(Vec<Reencryption>),
     /// The protection of the cluster has changed.
     ProtectionChanged(ProtectionChange),
+    /// An event about issuers, logins or owners.
+    People(PeopleEvent),
 }
 
 impl AccessCommand {
@@ -181,6 +194,7 @@ impl AccessCommand {
             Self::Ssh(_) => BOXES_SINCE,
             Self::Reencrypt(_) => KEY_ROTATION_SINCE,
             Self::Protect(_) => PROTECTION_SINCE,
+            Self::People(_) => PEOPLE_SINCE,
             Self::Egress(command) => command.min_cluster_version(),
             _ => SECURITY_SINCE,
         }
@@ -196,6 +210,9 @@ fn is_long_lived(spec: &TokenSpec, ttl: Option<i64>) -> bool {
 impl AccessEvent {
     /// Whether it takes access away or protects the cluster, which the restore of an earlier backup would undo.
     pub(crate) fn is_revocation(&self) -> bool {
+        if let Self::People(event) = self {
+            return event.is_revocation();
+        }
         matches!(
             self,
             Self::TokenRevoked(_)
@@ -215,6 +232,7 @@ impl AccessEvent {
             Self::Ssh(_) => BOXES_SINCE,
             Self::Reencrypted(_) => KEY_ROTATION_SINCE,
             Self::ProtectionChanged(_) => PROTECTION_SINCE,
+            Self::People(_) => PEOPLE_SINCE,
             Self::Egress(event) => event.min_cluster_version(),
             _ => SECURITY_SINCE,
         }

@@ -8,6 +8,7 @@ use smol_str::SmolStr;
 
 use crate::encoding::tags;
 use crate::values::ids::{Digest, Label, Timestamp};
+use crate::values::owner::Owner;
 
 /// What a principal may do. Variants are append-only.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -222,6 +223,12 @@ pub struct Principal {
     pub namespace: Option<Label>,
     /// Its grants.
     pub grants: Grants,
+    /// The subject whose login it uses.
+    #[serde(with = "tags::Login")]
+    pub subject: Option<Owner>,
+    /// For a gateway that acts as a user: the owner of the token or SSH key that it has admitted.
+    #[serde(with = "tags::ActsFor")]
+    pub acts_for: Option<Owner>,
     /// The identity that it claims to act for.
     pub on_behalf_of: Option<SmolStr>,
 }
@@ -241,6 +248,7 @@ impl Principal {
 impl fmt::Display for Principal {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.credential {
+            _ if let Some(subject) = &self.subject => write!(f, "login {subject}")?,
             Credential::Token(_) => write!(f, "token {}", self.name)?,
             Credential::Certificate { identity, .. } => write!(f, "certificate {identity}")?,
         }

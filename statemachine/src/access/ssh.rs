@@ -8,8 +8,10 @@ use smol_str::SmolStr;
 
 use super::principal::Grants;
 use super::quota::Quota;
-use crate::encoding::tags;
+use super::token::Login;
+use crate::encoding::{digest_of, tags};
 use crate::values::ids::{Digest, Label, Timestamp};
+use crate::values::owner::Owner;
 
 /// The first 64 bits of a key's SHA-256. It names a key, but does not authenticate one.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -19,6 +21,11 @@ impl SshKeyId {
     /// The id of the key with this SHA-256.
     pub fn of(digest: &Digest) -> Self {
         Self(digest.0[..8].iter().fold(0, |id, byte| id << 8 | u64::from(*byte)))
+    }
+
+    /// The id that the boxes of a subject carry, whichever of its keys has created them.
+    pub(crate) fn of_subject(subject: &Owner) -> Self {
+        Self::of(&digest_of(&("boxes", subject.id())))
     }
 
     /// The namespace that the key gets by signing up.
@@ -72,6 +79,8 @@ pub enum SshKeyOrigin {
     Token(SmolStr),
     /// With a certificate of this identity. The key is removed when that is revoked.
     Certificate(SmolStr),
+    /// By a subject. The key lapses unless the subject keeps signing in, or when the rule changes.
+    Login(Login),
 }
 
 /// A registered key.
@@ -91,6 +100,9 @@ pub struct SshKey {
     /// The key whose boxes it reaches instead of having its own.
     #[serde(with = "tags::BoxesOf")]
     pub boxes_of: Option<SshKeyId>,
+    /// Who owns it and its boxes. None: it was added before cluster version 19.
+    #[serde(with = "tags::Owner")]
+    pub owner: Option<Owner>,
     /// How it was registered.
     pub origin: SshKeyOrigin,
     /// When it was registered.
@@ -103,6 +115,20 @@ impl SshKey {
     /// Whether it has not expired at `now`.
     pub fn is_live(&self, now: Timestamp) -> bool {
         self.expires.is_none_or(|expires| now < expires)
+    }
+
+    /// Who owns the boxes that it creates.
+    pub fn boxes_owner(&self) -> Owner {
+        self.owner.clone().unwrap_or_else(|| match &self.origin {
+            SshKeyOrigin::Token(name) => Owner::token(name),
+            SshKeyOrigin::Certificate(identity) => Owner::certificate(identity),
+            _ => Owner::ssh_key(self.boxes_of.unwrap_or(self.public.id())),
+        })
+    }
+
+    /// Whether a subject has added it, and it reaches the boxes that all of the subject's keys share.
+    pub fn is_personal(&self) -> bool {
+        matches!(&self.origin, SshKeyOrigin::Login(login) if self.boxes_of == Some(SshKeyId::of_subject(&login.subject)))
     }
 
     /// Whether a user added it without a signature, so that it may be somebody else's.

@@ -1,12 +1,14 @@
 //! The record of a token.
 
-use sandkeeper_vocabulary::nanos::DAY;
+use sandkeeper_vocabulary::nanos::{DAY, HOUR};
 use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
 
+use super::issuer::RuleId;
 use super::principal::{Credential, Grants, Principal, Role, TokenId, TokenProof};
 use crate::encoding::tags;
 use crate::values::ids::{Digest, Label, Timestamp};
+use crate::values::owner::Owner;
 
 /// The lifetime of a control node's join token, which is worth the whole cluster. That of agents may last ten years.
 pub const MAX_JOIN_TTL_NANOS: i64 = DAY;
@@ -67,8 +69,26 @@ pub struct Token {
     /// How many uses are no longer in `joined`.
     #[serde(with = "tags::EarlierUses")]
     pub earlier_uses: Option<u32>,
+    /// Set if a subject got it by signing in.
+    #[serde(with = "tags::Login")]
+    pub login: Option<Login>,
+    /// Who has created or rotated it, and in turn their tokens. All of them may know its secret.
+    #[serde(with = "tags::Creators")]
+    pub creators: Option<Vec<Owner>>,
+    /// The first recorded use in the last hour in which it was used.
+    #[serde(with = "tags::LastUsed")]
+    pub last_used: Option<Timestamp>,
     /// The latest uses of a join token.
     pub joined: Vec<Joined>,
+}
+
+/// A subject, and the rule that has admitted it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Login {
+    /// The subject.
+    pub subject: Owner,
+    pub(crate) rule: RuleId,
 }
 
 /// What a token remembers of its earlier secrets.
@@ -110,9 +130,39 @@ impl TokenState {
 }
 
 impl Token {
+    pub(crate) fn new(spec: TokenSpec, created: Timestamp, expires: Option<Timestamp>) -> Self {
+        Self {
+            spec,
+            created,
+            expires,
+            rotation: None,
+            signing_key: None,
+            earlier_uses: None,
+            login: None,
+            creators: None,
+            last_used: None,
+            joined: Vec::new(),
+        }
+    }
+
     /// Its id.
     pub fn id(&self) -> TokenId {
         TokenId::from_hash(self.first_hash())
+    }
+
+    /// Who owns what its holder creates.
+    pub fn owner(&self) -> Owner {
+        self.subject().cloned().unwrap_or_else(|| Owner::token(self.spec.name.as_str()))
+    }
+
+    /// The subject, if it is a login.
+    pub fn subject(&self) -> Option<&Owner> {
+        self.login.as_ref().map(|login| &login.subject)
+    }
+
+    /// Whether a use at `now` would change [`Self::last_used`]. A login records only its renewals.
+    pub fn lacks_use_at(&self, now: Timestamp) -> bool {
+        self.login.is_none() && self.last_used.is_none_or(|used| used.0 / HOUR < now.0 / HOUR)
     }
 
     pub(crate) fn first_hash(&self) -> &Digest {
@@ -144,6 +194,8 @@ impl Token {
             role: *role,
             namespace: namespace.clone(),
             grants: self.grants(),
+            subject: self.subject().cloned(),
+            acts_for: None,
             on_behalf_of: None,
         }
     }
@@ -156,9 +208,10 @@ impl Token {
         let is_backed = if acts {
             self.grants().includes(principal.grants)
         } else {
-            is_itself && principal.grants == self.grants()
+            is_itself && principal.grants == self.grants() && principal.acts_for.is_none()
         };
-        is_backed && principal.name == spec.name.as_str()
+        let has_same_subject = principal.subject.as_ref().map(Owner::id) == self.subject().map(Owner::id);
+        is_backed && has_same_subject && principal.name == spec.name.as_str()
     }
 
     /// How often a join token has been used.

@@ -15,17 +15,9 @@ impl State {
             self.put_access(&AccessRecord::LastRevocation(self.revision()));
         }
         let record = match event {
-            AccessEvent::TokenCreated { spec, expires } => {
+            AccessEvent::TokenCreated { spec, creators, expires } => {
                 assert!(self.token(&spec.name).is_none(), "token {} is created twice", spec.name);
-                let token = Token {
-                    spec: spec.clone(),
-                    created: time,
-                    expires: *expires,
-                    rotation: None,
-                    signing_key: None,
-                    earlier_uses: None,
-                    joined: Vec::new(),
-                };
+                let token = Token { creators: creators.clone(), ..Token::new(spec.clone(), time, *expires) };
                 AccessRecord::Token(token.into())
             }
             AccessEvent::TokenRevoked(name) => {
@@ -58,6 +50,10 @@ impl State {
                     self.take_token(&name);
                 }
                 self.remove_ssh_keys(None);
+                // Anybody may have added an issuer to the open cluster.
+                for name in self.issuers().map(|issuer| issuer.name.clone()).collect::<Vec<_>>() {
+                    self.delete_issuer(&name, time);
+                }
                 self.remove_ssh(SshTable::take_host_key);
                 AccessRecord::Secured
             }
@@ -68,7 +64,7 @@ impl State {
             AccessEvent::QuotaChanged { namespace, quota } => {
                 return self.replace_quota(namespace.as_ref(), quota.as_deref());
             }
-            AccessEvent::TokenRotated { name, hash, rotation, expires } => {
+            AccessEvent::TokenRotated { name, hash, rotation, creators, expires } => {
                 for id in self.ssh_keys_from(Some(&SshKeyOrigin::Token(name.as_str().into()))) {
                     let key = self.ssh().key(id).expect("the key was just found").clone();
                     self.put_access(&AccessRecord::Ssh(SshRecord::Key(
@@ -79,6 +75,7 @@ impl State {
                 token.spec.hash = *hash;
                 token.rotation = Some(rotation.clone());
                 token.expires = *expires;
+                token.creators.clone_from(creators);
                 if rotation.earlier.is_empty() {
                     token.signing_key = None;
                 }
@@ -98,6 +95,7 @@ impl State {
             AccessEvent::ProtectionChanged(change) => {
                 AccessRecord::Protection(Arc::new(self.protection().after(change)))
             }
+            AccessEvent::People(event) => return self.apply_to_people(event, time),
             AccessEvent::Ssh(event) => return self.apply_to_ssh(event),
             AccessEvent::Egress(event) => return self.apply_to_egress(event),
         };
@@ -155,7 +153,7 @@ impl State {
         }
     }
 
-    fn remove_ssh_key(&mut self, id: SshKeyId) {
+    pub(super) fn remove_ssh_key(&mut self, id: SshKeyId) {
         let existed = self.remove_ssh(|table| table.take_key(id));
         assert!(existed, "event {} refers to SSH key {id}, which does not exist", self.revision);
     }
@@ -167,7 +165,7 @@ impl State {
     }
 
     /// Removes a token from the state. A caller that only changes it puts it back.
-    fn take_existing_token(&mut self, name: &Label) -> Arc<Token> {
+    pub(super) fn take_existing_token(&mut self, name: &Label) -> Arc<Token> {
         let token = self.take_token(name);
         token
             .unwrap_or_else(|| panic!("event {} refers to token {name}, which does not exist", self.revision))

@@ -19,6 +19,7 @@ impl State {
                     name,
                     note: input.note.clone(),
                     callback: input.callback.clone(),
+                    owner: header.subject.owner.clone(),
                     created: time,
                     retention: *retention,
                     progress,

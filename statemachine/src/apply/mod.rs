@@ -8,6 +8,7 @@ mod catalog;
 mod egress;
 mod jobs;
 mod lifetimes;
+mod people;
 mod requests;
 mod sealed;
 mod status;
@@ -181,6 +182,7 @@ impl State {
             EventKind::SandboxClaimed(claim) => self.apply_claim(event, claim, time),
             EventKind::Catalog(event) => self.apply_to_catalog(event, time),
             EventKind::Job(event) => self.apply_to_job(header, event, time),
+            EventKind::OwnerChanged => self.change_owner(header),
             kind => self.apply_to_sandbox(header, kind, time),
         }
         self.remember_request(event, time);

@@ -177,13 +177,14 @@ impl State {
         self.count_start(&claim.spec, started, time);
     }
 
-    /// Gives the volumes of a former warm instance the names in its new spec.
+    /// Gives the volumes of a former warm instance the names and the owner in its new spec.
     fn rename_volumes(&mut self, spec: &SandboxSpec, time: Timestamp) {
         for mount in spec.template.mounts() {
             let mut volume = self.take_volume(&mount.volume).expect("an instance has its volumes");
             // The newest volume of a name wins over that of a terminating predecessor.
             volume.name = mount.name(&spec.name.namespace);
             volume.created = time;
+            volume.owner.clone_from(&spec.template.owner);
             self.put_volume(volume);
         }
     }

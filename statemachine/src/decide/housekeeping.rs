@@ -69,6 +69,7 @@ impl Draft {
         self.admit_waiting(at_quota, budget);
         self.review_holds(context);
         self.delete_expired_jobs(now);
+        self.delete_expired_logins(now);
         self.remove_useless_instances(&pool_budget);
         let contested = self.advance_drains(events_left, context);
         let state = self.state();

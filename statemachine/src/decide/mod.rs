@@ -23,7 +23,7 @@ use serde::{Deserialize, Serialize};
 
 use self::sandbox::stop::Queueing;
 use crate::access::actor::Actor;
-use crate::access::{AccessCommand, SshCommand, Token};
+use crate::access::{AccessCommand, PeopleCommand, SshCommand, Token};
 use crate::command::{Command, Request, SandboxRef, StartMode, StreamPosition};
 use crate::context::DecisionContext;
 use crate::context::unknown::UnknownSandbox;
@@ -196,7 +196,7 @@ impl Draft {
     ) -> Result<Outcome, Rejection> {
         check_cluster_version(request, self.state().cluster_version())?;
         self.authorize(request)?;
-        self.principal = request.actor.principal().cloned();
+        self.set_caller(request.actor.principal());
         let mut cause = Cause { actor: bounded_actor(&request.actor), request: None };
         let caller_id = request.id.as_ref().filter(|_| records_request_id(&request.command));
         if let Some(caller) = caller_id {
@@ -218,6 +218,9 @@ impl Draft {
                 self.replay_request(&key, digest)?
             };
             if let Some(original) = original {
+                if !self.reaches_outcome(&original) {
+                    return Err(Rejection::RequestIdReused(key.id));
+                }
                 return Ok(original);
             }
             let retention = caller.retention;
@@ -230,6 +233,7 @@ impl Draft {
             let memory = has_space.then_some(memory);
             cause.request = Some(RequestRef { id: caller.id.clone(), memory });
         }
+        self.check_image_references(&request.command)?;
         self.check_shares(&request.command, caller_id.is_some() && !is_idempotent(&request.command))?;
         self.within_quota(&request.command, |draft| draft.dispatch(&mut cause, &request.command, context))
     }
@@ -401,7 +405,9 @@ fn records_request_id(command: &Command) -> bool {
             command.namespace().is_some()
                 || matches!(
                     **command,
-                    AccessCommand::RevokeToken(_) | AccessCommand::Ssh(SshCommand::Remove { .. })
+                    AccessCommand::RevokeToken(_)
+                        | AccessCommand::Ssh(SshCommand::Remove { .. })
+                        | AccessCommand::People(PeopleCommand::DeleteIssuer(_))
                 )
         }
         Command::CreateCluster { .. }

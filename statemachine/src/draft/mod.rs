@@ -4,6 +4,7 @@ mod catalog;
 mod consequences;
 mod jobs;
 mod layers;
+mod owners;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,6 +21,7 @@ use crate::state::digest::link;
 use crate::state::{Sandbox, State};
 use crate::status::cause::{Reason, StatusCause};
 use crate::values::ids::{AgentId, Generation, Revision, Term, Timestamp};
+use crate::values::owner::{Owner, Reach};
 use crate::version::{CAUSES_SINCE, CLUSTER_VERSION};
 
 /// An entry under construction. Each event is applied to the working copy as soon as it is decided, so that the next
@@ -36,6 +38,10 @@ pub struct Draft {
     shortages: ShortageCache,
     /// The principal of the command that is being decided.
     pub(crate) principal: Option<Arc<Principal>>,
+    /// Who owns what that command creates. None before the cluster records owners.
+    pub(crate) owner: Option<Owner>,
+    /// Whose resources that command may use.
+    pub(crate) reach: Reach,
 }
 
 /// Caches the shapes that fit on no agent, until the state changes. In a large, full fleet, one scan costs as much as
@@ -100,6 +106,8 @@ impl Draft {
             body: vec![0; FIXED_BYTES],
             shortages: ShortageCache::default(),
             principal: None,
+            owner: None,
+            reach: Reach::default(),
         }
     }
 
@@ -290,6 +298,7 @@ impl Draft {
         let first = self.events.len();
         let time = self.next_time();
         self.events.extend(events);
+        self.record_owners(first);
         self.state.apply_events(&self.events[first..], time);
         for event in &self.events[first..] {
             // An older member could not read it, and would stop.

@@ -186,6 +186,16 @@ pub(crate) type Allotment = Tag<19, 9>;
 pub(crate) type Reservation = Tag<19, 10>;
 /// `devices` in options, shapes, grants, quotas, shortages and the specs of agents.
 pub(crate) type Devices = Tag<19, 11>;
+/// `owner` in specs, volumes, snapshots, jobs, SSH keys and the subjects of events.
+pub(crate) type Owner = Tag<19, 12>;
+/// [`crate::Token::login`] and [`crate::Principal::subject`].
+pub(crate) type Login = Tag<19, 13>;
+/// [`crate::Token::creators`], and the same in the events that create and rotate a token.
+pub(crate) type Creators = Tag<19, 14>;
+/// [`crate::Token::last_used`].
+pub(crate) type LastUsed = Tag<19, 15>;
+/// [`crate::Principal::acts_for`].
+pub(crate) type ActsFor = Tag<19, 16>;
 
 /// The first byte of a tag.
 pub(super) const MARKER: u8 = 0xFF;

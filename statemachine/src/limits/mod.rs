@@ -2,6 +2,7 @@
 
 mod devices;
 pub(crate) mod job;
+pub mod people;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;

@@ -16,6 +16,7 @@ use crate::spec::network::{Network, NetworkMode};
 use crate::spec::options::{ExpiryPolicy, IdleAction, OptionNeeds, SandboxOptions};
 use crate::values::ids::{AgentId, Generation, Label, Revision, SandboxName, Timestamp};
 use crate::values::overcommit::Overcommit;
+use crate::values::owner::Owner;
 use crate::values::resources::Resources;
 use crate::values::text_map::{Labels, TextMap};
 use crate::volume::{Mount, VolumeKind};
@@ -86,6 +87,9 @@ pub struct SharedSpec {
     /// Set from the loss of its layer until it runs again. The decider fills this in.
     #[serde(with = "tags::LostFiles")]
     pub lost_files: Option<()>,
+    /// Its owner. The decider fills this in.
+    #[serde(with = "tags::Owner")]
+    pub owner: Option<Owner>,
     /// Only agents that have all of these labels.
     pub agent_selector: Labels,
 }
@@ -179,6 +183,7 @@ impl Default for SharedSpec {
             kept_files: None,
             layer: None,
             lost_files: None,
+            owner: None,
             agent_selector: Labels::new(),
         }
     }

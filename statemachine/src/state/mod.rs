@@ -33,6 +33,8 @@ use std::ops::Bound;
 use std::sync::Arc;
 
 pub(crate) use access::egress::{EgressRecord, EgressTable};
+pub use access::owners::Credentials;
+pub(crate) use access::people::{Block, PeopleRecord};
 pub(crate) use access::ssh::{SshRecord, SshTable};
 pub(crate) use access::{AccessRecord, AccessTable};
 pub(crate) use bare::packed;
@@ -60,6 +62,7 @@ pub(crate) use templates::Demand;
 pub use templates::NamedTemplate;
 pub use templates::warm::{MemorySnapshot, PoolStatus};
 pub(crate) use templates::warm::{PoolSize, Readiness};
+pub use usage::meters::Account;
 pub(crate) use usage::meters::MeterRecord;
 pub use usage::meters::{Consumption, USAGE_DAY, USAGE_HOUR, USAGE_HOURLY_DAYS};
 pub use volumes::copies::CopyVerdict;
@@ -284,12 +287,6 @@ impl State {
         ids
     }
 
-    /// Whether a sandbox of a namespace has this label, and is not TERMINATING. It reads them all.
-    pub(crate) fn has_label_in(&self, namespace: &Label, label: &str, value: &str) -> bool {
-        let mut ids = self.names.get(namespace).into_iter().flat_map(OrdMap::values);
-        ids.any(|id| self.indexed_sandbox(id).status.labels.get(label) == Some(value))
-    }
-
     /// Sandboxes whose id is greater than `after`, by id.
     pub fn sandboxes_after(&self, after: Option<&SandboxId>) -> impl Iterator<Item = &Sandbox> {
         let start = after.map_or(Bound::Unbounded, |id| Bound::Excluded(id.clone()));
@@ -410,6 +407,7 @@ impl State {
             self.next_pool_change(),
             self.lost_work().map(|(_, deadline)| deadline).min(),
             self.next_job_expiry(),
+            self.next_login_expiry(),
         ];
         firsts.into_iter().flatten().min()
     }

@@ -3,6 +3,7 @@
 mod day_two;
 mod golden;
 mod namespaces;
+mod people;
 mod quotas;
 mod rotation;
 pub(super) mod ssh;
@@ -34,6 +35,8 @@ fn admin(enrolled: Timestamp) -> Principal {
         namespace: None,
         grants: Grants::ALL,
         on_behalf_of: None,
+        subject: None,
+        acts_for: None,
     }
 }
 

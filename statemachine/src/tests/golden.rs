@@ -166,6 +166,7 @@ fn header(index: usize) -> Header {
         reason: if index.is_multiple_of(2) { String::new() } else { format!("reason {index}") },
         request: (!index.is_multiple_of(5)).then_some(RequestRef { id: request_id, memory }),
         subject: Subject {
+            owner: None,
             volume: None,
             sandbox: (!index.is_multiple_of(7)).then(|| (ids()[index % 3].clone(), name("prod/web"))),
             agent: (index.is_multiple_of(2)).then(|| agent_id("worker-1.example.com")),
@@ -230,6 +231,7 @@ fn number(kind: &EventKind) -> u32 {
         EventKind::Backup(_) => 46,
         EventKind::TimeCorrected { .. } => 47,
         EventKind::SandboxLayerChanged { .. } => 48,
+        EventKind::OwnerChanged => 49,
     }
 }
 

@@ -194,7 +194,7 @@ fn the_number_of_agents_is_limited() {
                 actor: Actor::Leader,
                 reason: String::new(),
                 request: None,
-                subject: Subject { volume: None, sandbox: None, agent: Some(id) },
+                subject: Subject { owner: None, volume: None, sandbox: None, agent: Some(id) },
                 previous: 0,
             },
             kind: EventKind::AgentRegistered(Box::new(spec)),

@@ -30,7 +30,7 @@ impl Follower {
         let mut follower = Self { state: World::new().state, events: Vec::new() };
         for number in 0..agents {
             let id = agent_id(&format!("worker-{number}"));
-            let subject = Subject { volume: None, sandbox: None, agent: Some(id.clone()) };
+            let subject = Subject { owner: None, volume: None, sandbox: None, agent: Some(id.clone()) };
             let spec = AgentSpec { agent_id: id, ..agent("a", MAX_SLOTS) };
             follower.push(subject, None, 0, EventKind::AgentRegistered(Box::new(spec)));
         }
@@ -73,8 +73,13 @@ impl Follower {
             wait_until,
         };
         let kind = EventKind::SandboxCreated(Box::new(created));
-        self.push(Subject { volume: None, sandbox: sandbox.clone(), agent: None }, request, 0, kind);
-        let subject = Subject { volume: None, sandbox, agent };
+        self.push(
+            Subject { owner: None, volume: None, sandbox: sandbox.clone(), agent: None },
+            request,
+            0,
+            kind,
+        );
+        let subject = Subject { owner: None, volume: None, sandbox, agent };
         let connection = Connection { mode: NetworkMode::Host, ports: Box::default() };
         self.push(
             subject.clone(),

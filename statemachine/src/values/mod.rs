@@ -3,5 +3,6 @@
 pub(crate) mod allotment;
 pub(crate) mod ids;
 pub(crate) mod overcommit;
+pub(crate) mod owner;
 pub(crate) mod resources;
 pub(crate) mod text_map;

@@ -22,6 +22,7 @@ mod laptop;
 pub mod latency;
 mod load;
 pub mod monitoring;
+mod people;
 mod previews;
 mod registry;
 mod rest;

@@ -44,7 +44,17 @@ async fn a_forged_principal_on_a_forwarded_command_changes_nothing() {
         let (name, credential) = (name.into(), Credential::Token(TokenProof::of(secret)));
         let (role, grants) = (Role::Admin, Grants::ALL);
         Actor::Principal(
-            Principal { name, credential, role, namespace: None, grants, on_behalf_of: None }.into(),
+            Principal {
+                name,
+                credential,
+                role,
+                namespace: None,
+                grants,
+                on_behalf_of: None,
+                subject: None,
+                acts_for: None,
+            }
+            .into(),
         )
     };
     let set_quota = || {

@@ -11,6 +11,7 @@ mod image;
 mod job;
 mod namespace;
 mod pages;
+mod people;
 mod process;
 mod sandbox;
 mod ssh_key;

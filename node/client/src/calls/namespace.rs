@@ -23,6 +23,9 @@ impl Client {
         request: v1::GetUsageRequest,
     ) -> Result<v1::GetUsageResponse, ClientError> {
         self.require_version(TEAMS, "usage").await?;
+        if request.by_owner {
+            self.require_version(crate::versions::PEOPLE, "usage by owner").await?;
+        }
         self.unary(Kind::SHORT, &request).await
     }
 

@@ -71,6 +71,7 @@ impl Client {
         &self,
         request: v1::ListSandboxesRequest,
     ) -> Result<v1::ListSandboxesResponse, ClientError> {
+        self.check_owner_filter(&request).await?;
         self.call(Kind::SHORT, request, list_page).await
     }
 
@@ -79,6 +80,7 @@ impl Client {
         &self,
         request: v1::ListSandboxesRequest,
     ) -> Result<v1::ListSandboxesResponse, ClientError> {
+        self.check_owner_filter(&request).await?;
         for _ in 1..MAX_LIST_ATTEMPTS {
             match self.list_once(request.clone()).await {
                 // The node lost the state that the first page was read from, so start over.

@@ -65,6 +65,15 @@ impl Client {
         self.outdated(version).await?.map_or(Ok(()), |old| Err(old.refusal(old.message(feature))))
     }
 
+    /// Checks a list that may select an owner. An older node would return everybody's sandboxes.
+    pub(crate) async fn check_owner_filter(
+        &self,
+        request: &v1::ListSandboxesRequest,
+    ) -> Result<(), ClientError> {
+        let is_set = request.mine || !request.owner.is_empty();
+        if is_set { self.require_version(crate::versions::PEOPLE, "listing by owner").await } else { Ok(()) }
+    }
+
     /// Checks a start, resume or fork that may set `queue_timeout`.
     pub(crate) async fn check_queue_timeout(&self, is_set: bool) -> Result<(), ClientError> {
         if is_set { self.require_version(QUEUE_TIMEOUTS, "queue_timeout").await } else { Ok(()) }

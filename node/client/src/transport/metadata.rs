@@ -75,6 +75,8 @@ pub(crate) struct Metadata {
     grants: Option<AsciiMetadataValue>,
     /// The ID of the token that a gateway's calls end with.
     acting_token: Option<AsciiMetadataValue>,
+    /// The ID of the SSH key that a gateway has admitted.
+    acting_ssh_key: Option<AsciiMetadataValue>,
     /// The credentials of a gateway that continues a request which it admitted earlier.
     continued_by: Option<Arc<RwLock<AsciiMetadataValue>>>,
     /// The interface and the address that the audit log records.
@@ -137,6 +139,15 @@ impl Metadata {
         let id = token_id.parse().ok().filter(|_| !token_id.is_empty());
         Ok(Self {
             acting_token: Some(id.ok_or(ConfigError::BadActing { field: "token ID" })?),
+            ..self.clone()
+        })
+    }
+
+    /// Replaces the SSH key that a gateway has admitted.
+    pub(crate) fn with_acting_ssh_key(&self, key_id: &str) -> Result<Self, ConfigError> {
+        let id = key_id.parse().ok().filter(|_| !key_id.is_empty());
+        Ok(Self {
+            acting_ssh_key: Some(id.ok_or(ConfigError::BadActing { field: "SSH key ID" })?),
             ..self.clone()
         })
     }
@@ -208,6 +219,9 @@ impl Metadata {
         }
         if let Some(id) = &self.acting_token {
             metadata.insert("sandkeeper-acting-token", id.clone());
+        }
+        if let Some(id) = &self.acting_ssh_key {
+            metadata.insert("sandkeeper-acting-ssh-key", id.clone());
         }
         if let Some(gateway) = &self.continued_by {
             metadata.insert("sandkeeper-continued-by", gateway.read().clone());

@@ -39,6 +39,7 @@ const ASSETS: &[(&str, &str)] = embed![
     "output.js",
     "pager.js",
     "problems.js",
+    "providers.js",
     "sandbox.css",
     "session.js",
     "status.js",

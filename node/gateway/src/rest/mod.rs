@@ -10,6 +10,7 @@ mod egress;
 mod events;
 mod images;
 mod json;
+mod login;
 mod namespaces;
 #[cfg(test)]
 mod openapi;
@@ -41,6 +42,7 @@ fn operations(others: Vec<Operation>) -> Vec<Operation> {
         sandboxes::inspect::routes(),
         sandboxes::activity::routes(),
         cluster::tokens::routes(),
+        login::routes(),
         sandboxes::previews::routes(),
         tasks::commands::routes(),
         tasks::processes::routes(),

@@ -11,6 +11,7 @@ use super::json::values::{Time, convert_all, enumeration};
 use super::operation::{Operation, operations};
 use crate::error::ApiError;
 use crate::request::extract::{IdempotencyKey, Json, Path};
+use crate::rest::json::owner::Owner;
 
 pub(super) fn routes() -> Vec<Operation> {
     operations![
@@ -38,6 +39,7 @@ struct Volume {
     id: String,
     namespace: String,
     name: String,
+    owner: Option<Owner>,
     kind: Option<VolumeKind>,
     size_bytes: u64,
     used_bytes: u64,
@@ -64,6 +66,7 @@ impl From<v1::Volume> for Volume {
         Self {
             kind: VolumeKind::from_wire(wire.kind()),
             id: wire.volume_id,
+            owner: wire.owner.map(Into::into),
             namespace: wire.namespace,
             name: wire.name,
             size_bytes: wire.size_bytes,
@@ -191,6 +194,7 @@ struct Snapshot {
     id: String,
     namespace: String,
     name: String,
+    owner: Option<Owner>,
     /// The volume that it was taken from.
     volume: String,
     size_bytes: u64,
@@ -210,7 +214,8 @@ impl From<v1::VolumeSnapshot> for Snapshot {
         } = wire;
         let id = wire.snapshot_id;
         let create_time = Time::from_nanos(wire.create_timestamp);
-        Self { id, namespace, name, volume, size_bytes, create_time, ready, salvaged_from, uploading }
+        let owner = wire.owner.map(Into::into);
+        Self { id, namespace, name, owner, volume, size_bytes, create_time, ready, salvaged_from, uploading }
     }
 }
 

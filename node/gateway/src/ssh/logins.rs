@@ -12,9 +12,10 @@ use tokio::time::sleep;
 use super::boxes::{Boxes, describe};
 use super::commands::{UsageError, namespace_of_user};
 use super::config::SshConfig;
-use super::limits::{Rate, Slot, Slots};
+use super::limits::{Slot, Slots};
 use crate::cache::Cache;
 use crate::gateway::Gateway;
+use crate::rate::Rate;
 use crate::server::client_of;
 
 /// The most connections that have not logged in yet, from one address and in total.
@@ -199,6 +200,7 @@ impl Logins {
         let client = self.gateway.own_client().with_acting_grants(key.grants());
         let client = client
             .with_interface("ssh", Some(remote))
+            .with_acting_ssh_key(&key.id)?
             .acting_for(&key.namespace, &format!("ssh:{}", key.id))?;
         Ok(Login {
             boxes: Boxes::new(client, key, Arc::clone(&self.config)),

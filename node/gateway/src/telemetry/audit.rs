@@ -75,7 +75,12 @@ pub(crate) fn log_refusal(reason: &str, message: &str) {
     let _ = CURRENT.try_with(|source| {
         let identity = source.identity.get();
         let sandbox = source.sandbox.as_ref();
-        let principal = identity.map(|identity| format!("token {}", identity.name));
+        let principal =
+            identity.map(|identity| match identity.owner.as_ref().filter(|_| identity.signed_in) {
+                Some(v1::Owner { id, name }) if name.is_empty() => format!("login {id}"),
+                Some(v1::Owner { id, name }) => format!("login {name} ({id})"),
+                None => format!("token {}", identity.name),
+            });
         log("call", Outcome::Refused, principal.as_deref(), |line| {
             let route = source.route.as_ref().map(|(method, path)| format!("{method} {}", path.as_str()));
             line.add("interface", source.interface)

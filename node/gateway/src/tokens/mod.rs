@@ -2,5 +2,6 @@
 
 pub(crate) mod identities;
 pub(crate) mod lookups;
+pub(crate) mod providers;
 pub(crate) mod signers;
 pub(crate) mod signing;

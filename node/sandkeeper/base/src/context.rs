@@ -5,15 +5,17 @@ use std::time::Duration;
 
 use clap::parser::ValueSource;
 use clap::{ArgMatches, Args, ValueEnum};
-use sandkeeper_client::{Client, ClientBuilder, Code, DEFAULT_DEADLINE, v1};
+use sandkeeper_client::{Client, ClientBuilder, Code, DEFAULT_DEADLINE, JwtLogin, v1};
+use sandkeeper_system::unix_time;
 use tokio::task::JoinSet;
 
 use crate::contexts::{Contexts, Saved};
 use crate::credentials::Credentials;
 use crate::error::CliError;
-use crate::output::{Format, Output, note};
-use crate::parse;
+use crate::output::{Format, Output, note, warning};
+use crate::renewal::Renewal;
 use crate::token_file::TokenFile;
+use crate::{human, parse};
 
 /// The default API address of a local control node.
 const DEFAULT_SERVER: &str = "127.0.0.1:7600";
@@ -117,25 +119,65 @@ pub struct Context {
     globals: Globals,
     /// The namespace that the credentials are limited to. See [`Self::identify`].
     own_namespace: OnceLock<String>,
-    /// The task that reloads the token file.
+    /// The task that reloads the token file, or renews the login of a context.
     reloading: OnceLock<JoinSet<()>>,
+    /// Renews the login from `--jwt-file`.
+    _jwt_login: Option<JwtLogin>,
 }
 
 impl Context {
-    /// Must be called inside a tokio runtime.
+    /// A context that uses its credentials as they are. Must be called inside a tokio runtime.
     pub fn new(globals: Globals) -> Result<Self, CliError> {
-        let builder = globals.client_builder().unreachable_after(UNREACHABLE_AFTER);
-        let builder = builder.deadline(globals.deadline.unwrap_or(DEFAULT_DEADLINE));
-        let client = globals.credentials.apply(builder)?.build()?.with_interface("cli", None);
+        Ok(Self::with_client(&globals.authenticated_builder()?.build()?, globals))
+    }
+
+    /// Like [`Self::new`], but signs in with a JWT file, and keeps a login valid.
+    pub async fn connect(mut globals: Globals) -> Result<Self, CliError> {
+        if let Some(file) = globals.credentials.jwt_file.clone() {
+            let builder = globals.authenticated_builder()?;
+            let login = Box::pin(JwtLogin::start(builder, file, globals.namespace.as_deref())).await?;
+            globals.credentials.set_token(login.token().to_owned());
+            let context = Self::with_client(login.client(), globals);
+            return Ok(Self { _jwt_login: Some(login), ..context });
+        }
+        let mut context = Self::new(globals)?;
+        if let Some(mut renewal) = context.renewal()? {
+            renewal.before_command().await;
+            context.globals.credentials.set_token(renewal.token.clone());
+            context.globals.credentials.login = Some(renewal.login.clone());
+            context.reloading.get_or_init(|| JoinSet::from_iter([renewal.run()]));
+        }
+        Ok(context)
+    }
+
+    fn with_client(client: &Client, globals: Globals) -> Self {
         let context = Self {
-            client,
+            client: client.with_interface("cli", None),
             output: Output::new(globals.output),
             globals,
             own_namespace: OnceLock::new(),
             reloading: OnceLock::new(),
+            _jwt_login: None,
         };
         context.warn_of_plain_token(context.client.servers());
-        Ok(context)
+        context
+    }
+
+    /// None: the credentials are not the login of a context.
+    fn renewal(&self) -> Result<Option<Renewal>, CliError> {
+        let Globals { context_name, credentials, .. } = &self.globals;
+        let Some((name, login)) = context_name.clone().zip(credentials.login.clone()) else {
+            return Ok(None);
+        };
+        let token = credentials.clone().load_token()?.unwrap_or_default();
+        Ok(Some(Renewal { name, client: self.client.clone(), token, login }))
+    }
+
+    /// The secret of the token in use, for another program. A login is renewed first, so that it has its whole lifetime.
+    pub async fn lasting_token(&self) -> Result<Option<String>, CliError> {
+        let Some(mut renewal) = self.renewal()? else { return self.globals.credentials.clone().load_token() };
+        renewal.renew().await;
+        Ok(Some(renewal.token))
     }
 
     /// Asks the cluster whether the credentials are limited to a namespace, which then is the default one. Without
@@ -147,6 +189,7 @@ impl Context {
         match self.client.who_am_i().await {
             Ok(me) => {
                 self.start_token_reload(&me);
+                warn_of_expiry(&me);
                 if !me.namespace.is_empty() {
                     _ = self.own_namespace.set(me.namespace);
                 }
@@ -237,6 +280,20 @@ impl Context {
     }
 }
 
+/// Warns, once, if the caller's token expires soon.
+pub fn warn_of_expiry(me: &v1::WhoAmIResponse) {
+    static WARNED: Once = Once::new();
+    if me.expires_soon {
+        let when = human::until(me.expire_time, unix_time::now_nanos());
+        WARNED.call_once(|| {
+            warning(&format!(
+                "token {0} expires {when}; an admin can extend it with `sandkeeper token rotate {0} --ttl DURATION`",
+                me.name
+            ));
+        });
+    }
+}
+
 impl Globals {
     /// Applies the rules that depend on whether a value comes from a flag or from the environment.
     pub fn note_sources(&mut self, matches: &ArgMatches) {
@@ -282,6 +339,12 @@ impl Globals {
     /// A builder with the servers and their order.
     pub fn client_builder(&self) -> ClientBuilder {
         Client::builder().servers(self.servers()).balance(self.server_order != Some(ServerOrder::Listed))
+    }
+
+    /// A builder with the deadline and the credentials too.
+    fn authenticated_builder(&self) -> Result<ClientBuilder, CliError> {
+        let builder = self.client_builder().unreachable_after(UNREACHABLE_AFTER);
+        self.credentials.apply(builder.deadline(self.deadline.unwrap_or(DEFAULT_DEADLINE)))
     }
 
     fn read(&self) -> v1::ReadOptions {

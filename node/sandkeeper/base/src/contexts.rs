@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::fs::{self, File, TryLockError};
 use std::path::{self, Path, PathBuf};
 use std::time::{Duration, Instant};
-use std::{env, thread};
+use std::{env, fmt, thread};
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use sandkeeper_system::Replacement;
@@ -46,6 +46,55 @@ pub struct Saved {
     pub key_file: Option<PathBuf>,
     /// The CA certificates in PEM.
     pub ca: Option<String>,
+    /// Set if `token` is a login.
+    pub login: Option<SavedLogin>,
+}
+
+/// How to renew a login.
+#[derive(Clone, Default, Deserialize, Serialize)]
+#[serde(deny_unknown_fields)]
+pub struct SavedLogin {
+    /// The id of who has signed in.
+    pub subject: String,
+    /// The namespace that the login is limited to, or else empty.
+    pub namespace: String,
+    /// When to renew it, in Unix milliseconds by this machine's clock.
+    pub renew_time: i64,
+    /// For a program: the file with its JWT.
+    pub jwt_file: Option<PathBuf>,
+    /// For a person, if the provider allows renewals.
+    pub session: Option<SavedSession>,
+}
+
+impl fmt::Debug for SavedLogin {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("SavedLogin").field("subject", &self.subject).finish_non_exhaustive()
+    }
+}
+
+/// A refresh token, and the only provider that may get it.
+#[derive(Clone, Deserialize, Serialize)]
+#[serde(deny_unknown_fields)]
+pub struct SavedSession {
+    pub url: String,
+    pub client_id: String,
+    /// Further CA certificates in PEM.
+    pub ca: String,
+    pub refresh_token: String,
+}
+
+/// The user's contexts, while no other process changes them.
+pub struct Locked {
+    pub contexts: Contexts,
+    path: PathBuf,
+    _lock: File,
+}
+
+impl Locked {
+    /// Replaces the file. Readers see it before or after that.
+    pub fn save(&self) -> Result<()> {
+        self.contexts.write(&self.path).with_context(|| format!("cannot write {}", self.path.display()))
+    }
 }
 
 impl Contexts {
@@ -65,15 +114,19 @@ impl Contexts {
 
     /// Changes the user's file. Readers see it before or after the change, and concurrent changes take turns.
     pub fn change<T>(change: impl FnOnce(&mut Self) -> Result<T>) -> Result<T> {
+        let mut locked = Self::lock()?;
+        let result = change(&mut locked.contexts)?;
+        locked.save().map(|()| result)
+    }
+
+    /// Reads the user's file for a change.
+    pub fn lock() -> Result<Locked> {
         let path = path().with_context(|| format!("cannot save contexts; set HOME or {FILE_VARIABLE}"))?;
         let failed = || format!("cannot write {}", path.display());
         // A symbolic link stays, and its target is replaced.
         let target = fs::canonicalize(&path).or_else(|_| path::absolute(&path)).with_context(failed)?;
-        let _lock = lock_directory(&target).with_context(failed)?;
-        let mut contexts = Self::read(&target)?;
-        let result = change(&mut contexts)?;
-        contexts.write(&target).with_context(failed)?;
-        Ok(result)
+        let lock = lock_directory(&target).with_context(failed)?;
+        Ok(Locked { contexts: Self::read(&target)?, path: target, _lock: lock })
     }
 
     /// The context with this name. The error lists the others.

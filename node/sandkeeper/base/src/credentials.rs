@@ -8,7 +8,7 @@ use clap::{ArgMatches, Args};
 use sandkeeper_client::ClientBuilder;
 use sandkeeper_vocabulary::tokens;
 
-use crate::contexts::{self, Saved};
+use crate::contexts::{self, Saved, SavedLogin};
 use crate::error::CliError;
 use crate::{parse, text_file};
 
@@ -30,6 +30,9 @@ pub struct Credentials {
     /// Authenticate with the token in this file
     #[arg(long, global = true, env = "SANDKEEPER_TOKEN_FILE", value_name = "FILE", hide_env_values = true)]
     pub token_file: Option<PathBuf>,
+    /// Sign in with the JWT of a CI job or a Kubernetes service account in this file. A token takes precedence
+    #[arg(long, global = true, env = "SANDKEEPER_JWT_FILE", value_name = "FILE", hide_env_values = true)]
+    pub jwt_file: Option<PathBuf>,
     /// Connect with TLS, and authenticate with the client certificate in this PEM file. A token takes precedence
     #[arg(long, global = true, env = "SANDKEEPER_CERT_FILE", value_name = "FILE", hide_env_values = true)]
     pub cert_file: Option<PathBuf>,
@@ -42,19 +45,24 @@ pub struct Credentials {
     /// Whether the token comes from a context. Only that context's servers and gateway may get it.
     #[arg(skip)]
     pub is_saved: bool,
+    /// Set if the token is a login.
+    #[arg(skip)]
+    pub login: Option<SavedLogin>,
 }
 
 impl From<Saved> for Credentials {
-    fn from(Saved { tls, token, cert_file, key_file, ca, .. }: Saved) -> Self {
+    fn from(Saved { tls, token, cert_file, key_file, ca, login, .. }: Saved) -> Self {
         Self {
             ca_file: None,
             tls,
             token: token.map(Secret),
             token_file: None,
+            jwt_file: None,
             cert_file,
             key_file,
             ca,
             is_saved: true,
+            login,
         }
     }
 }
@@ -77,7 +85,8 @@ impl fmt::Debug for Secret {
 
 impl Credentials {
     /// The IDs of the options.
-    pub const OPTIONS: [&str; 6] = ["ca_file", "tls", "token", "token_file", "cert_file", "key_file"];
+    pub const OPTIONS: [&str; 7] =
+        ["ca_file", "tls", "token", "token_file", "jwt_file", "cert_file", "key_file"];
 
     /// TLS with this CA, and a token.
     pub fn from_token(ca_file: PathBuf, token: String) -> Self {
@@ -86,14 +95,18 @@ impl Credentials {
 
     /// Drops a token from the environment if the command line names another credential.
     pub(crate) fn prefer_flags(&mut self, matches: &ArgMatches) {
-        let [token, token_file, cert_file] =
-            ["token", "token_file", "cert_file"].map(|id| matches.value_source(id));
+        let [token, token_file, jwt_file, cert_file] =
+            ["token", "token_file", "jwt_file", "cert_file"].map(|id| matches.value_source(id));
         // A flag ranks above a variable.
-        if token < token_file.max(cert_file) {
+        let highest = token.max(token_file).max(jwt_file).max(cert_file);
+        if token < highest {
             self.token = None;
         }
-        if token_file < token.max(cert_file) {
+        if token_file < highest {
             self.token_file = None;
+        }
+        if jwt_file < highest || self.has_token() {
+            self.jwt_file = None;
         }
     }
 
@@ -105,6 +118,7 @@ impl Credentials {
             self.token_file = other.token_file;
             self.cert_file = other.cert_file;
             self.is_saved = other.is_saved;
+            self.login = other.login;
         }
         self.ca_file = self.ca_file.take().or(other.ca_file);
         self.ca = self.ca.take().or(other.ca);
@@ -136,8 +150,17 @@ impl Credentials {
     pub fn set_token(&mut self, token: String) {
         self.token = Some(Secret(token));
         self.token_file = None;
+        self.jwt_file = None;
         self.cert_file = None;
         self.key_file = None;
+        self.login = None;
+    }
+
+    /// Forgets a context's login, and returns it.
+    pub fn take_login(&mut self) -> Option<SavedLogin> {
+        let login = self.login.take()?;
+        self.token = None;
+        Some(login)
     }
 
     /// A context without servers, after [`Self::load_token`] and [`Self::load_ca`]. A client certificate stays in its
@@ -149,13 +172,14 @@ impl Credentials {
             cert_file: self.cert_file.map(path::absolute).transpose()?,
             key_file: self.key_file.map(path::absolute).transpose()?,
             ca: self.ca,
+            login: self.login,
             ..Saved::default()
         })
     }
 
     /// Whether calls carry a token or a client certificate.
     pub fn authenticates(&self) -> bool {
-        self.has_token() || self.cert_file.is_some()
+        self.has_token() || self.jwt_file.is_some() || self.cert_file.is_some()
     }
 
     /// Whether connections use TLS.
@@ -165,7 +189,7 @@ impl Credentials {
 
     /// Whether a call to `address` would send a token over the network in plain text.
     pub fn exposes_token(&self, address: &str) -> bool {
-        self.has_token() && !self.uses_tls() && !is_loopback(address)
+        (self.has_token() || self.jwt_file.is_some()) && !self.uses_tls() && !is_loopback(address)
     }
 
     fn has_token(&self) -> bool {

@@ -3,7 +3,7 @@
 
 use std::io;
 
-use sandkeeper_client::{ClientError, Code, ConfigError, Reason, Refusal};
+use sandkeeper_client::{ClientError, Code, ConfigError, JwtLoginError, Reason, Refusal};
 use sandkeeper_vocabulary::capabilities;
 
 /// The exit code when work stops because the output pipe was closed, as for a process killed by SIGPIPE.
@@ -34,6 +34,15 @@ pub enum CliError {
 impl From<ClientError> for CliError {
     fn from(error: ClientError) -> Self {
         Self::Client(error)
+    }
+}
+
+impl From<JwtLoginError> for CliError {
+    fn from(error: JwtLoginError) -> Self {
+        match error {
+            JwtLoginError::Client(error) => Self::Client(error),
+            error => Self::Usage(error.to_string()),
+        }
     }
 }
 
@@ -121,6 +130,8 @@ pub fn advice(error: &ClientError) -> Option<&'static str> {
                 Reason::BlobNotFound => "An unused upload may have been pruned. Run the command again.",
                 Reason::SecretNotFound => "List the secrets with `sandkeeper secret list`.",
                 Reason::TokenNotFound => "List the tokens with `sandkeeper token list`.",
+                Reason::IssuerNotFound => "List the issuers with `sandkeeper issuer list`.",
+                Reason::OwnerNotFound => "List the owners with `sandkeeper owner list`.",
                 Reason::SshKeyNotFound => "List the keys with `sandkeeper ssh-key list -A`.",
                 Reason::AgentNotFound => "List the agents with `sandkeeper agents list`.",
                 Reason::VolumeNotFound => {

@@ -142,6 +142,24 @@ pub fn event_type(event: &v1::Event) -> String {
     event.r#type().as_str_name().trim_start_matches("EVENT_TYPE_").to_lowercase().replace('_', " ")
 }
 
+/// How long ago a time was, such as `3h ago`. [`NONE`] for 0.
+pub fn ago(nanos: i64, now: i64) -> String {
+    if nanos == 0 { NONE.to_owned() } else { format!("{} ago", age(nanos, now)) }
+}
+
+/// An owner by its name, or else by its ID. Empty for none.
+pub fn owner(owner: Option<&v1::Owner>) -> String {
+    owner.map_or_default(|owner| if owner.name.is_empty() { &owner.id } else { &owner.name }.clone())
+}
+
+/// An owner with its name and its ID. Empty for none.
+pub fn owner_in_full(owner: Option<&v1::Owner>) -> String {
+    match owner {
+        Some(v1::Owner { id, name }) if !name.is_empty() => format!("{name} ({id})"),
+        _ => self::owner(owner),
+    }
+}
+
 /// `-` for an empty text.
 pub fn or_none(text: &str) -> String {
     if text.is_empty() { NONE.to_owned() } else { text.to_owned() }

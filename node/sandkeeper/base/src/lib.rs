@@ -23,6 +23,7 @@ pub mod output;
 pub mod parse;
 mod parse_error;
 pub mod redact;
+mod renewal;
 pub mod roles;
 pub mod signal;
 pub mod suggest;

@@ -54,6 +54,10 @@ pub enum ClientCommand {
     Capacity(fleet::capacity::CapacityArgs),
     #[command(alias = "tokens")]
     Token(access::token::TokenArgs),
+    #[command(alias = "issuers")]
+    Issuer(access::issuer::IssuerArgs),
+    #[command(alias = "owners")]
+    Owner(access::owner::OwnerArgs),
     #[command(alias = "ssh-keys")]
     SshKey(access::ssh_key::SshKeyArgs),
     Login(access::login::LoginArgs),

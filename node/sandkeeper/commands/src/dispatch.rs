@@ -4,7 +4,7 @@ use sandkeeper_cli_base::context::{Context, Globals};
 use sandkeeper_cli_base::error::CliError;
 use sandkeeper_cli_base::signal::Signal;
 
-use crate::access::{contexts, login, ssh_key, token, whoami};
+use crate::access::{contexts, issuer, login, owner, ssh_key, token, whoami};
 use crate::command::ClientCommand as Command;
 use crate::events::{history, watch};
 use crate::fleet::{agents, capacity};
@@ -96,6 +96,8 @@ async fn call_cluster(command: Command, context: &Context) -> Result<(), CliErro
         Command::Token(args) => {
             token::run(args, context).await.map_err(|error| explain_no_access_service("token", error))
         }
+        Command::Issuer(args) => Box::pin(issuer::run(args, context)).await,
+        Command::Owner(args) => Box::pin(owner::run(args, context)).await,
         Command::SshKey(args) => ssh_key::run(args, context).await.map_err(explain_no_ssh_keys),
         Command::Whoami(_) => {
             whoami::run(context).await.map_err(|error| explain_no_access_service("whoami", error))

@@ -26,7 +26,7 @@ pub fn run_with_client(
     let globals = globals.with_context()?;
     let name = globals.context_name.clone();
     let result = run_on_this_thread(async {
-        let context = Context::new(globals)?;
+        let context = Context::connect(globals).await?;
         let mut fatal = Signals::listen_unless_ignored(fatal)?;
         let result = tokio::select! {
             result = work(&context) => Ok(result),

@@ -123,6 +123,15 @@ pub fn row(sandbox: &v1::Sandbox) -> String {
 
 /// A table of sandboxes.
 pub fn rows(sandboxes: &[v1::Sandbox], with_namespace: bool) -> String {
+    table(sandboxes, with_namespace, false)
+}
+
+/// Like [`rows`], with a column for the owners if there are any.
+pub fn rows_with_owners(sandboxes: &[v1::Sandbox], with_namespace: bool) -> String {
+    table(sandboxes, with_namespace, sandboxes.iter().any(|sandbox| sandbox.owner.is_some()))
+}
+
+fn table(sandboxes: &[v1::Sandbox], with_namespace: bool, with_owner: bool) -> String {
     let now = unix_time::now_nanos();
     let mut header = vec!["NAME", "PHASE", "AGENT", "GEN", "ENDPOINTS", "AGE", "SANDBOX ID"];
     if with_namespace {
@@ -136,6 +145,7 @@ pub fn rows(sandboxes: &[v1::Sandbox], with_namespace: bool) -> String {
     if any_warm {
         header.push("WARM POOL");
     }
+    header.extend(with_owner.then_some("OWNER"));
     let row = |sandbox: &v1::Sandbox| {
         let mut row = vec![
             sandbox.name.clone(),
@@ -157,6 +167,7 @@ pub fn rows(sandboxes: &[v1::Sandbox], with_namespace: bool) -> String {
         } else if any_warm {
             row.push(human::or_none(if sandbox.warm { &sandbox.template } else { "" }));
         }
+        row.extend(with_owner.then(|| human::or_none(&human::owner(sandbox.owner.as_ref()))));
         row
     };
     output::table(&header, sandboxes.iter().map(row))

@@ -233,7 +233,7 @@ impl Plan {
         let variables = choices.site.variables(Path::new(TRUSTED));
         add(&format!("{TRUSTED}/{AUTHORITIES}"), &choices.site.authorities, None)?;
         add(SITE_ENV, &assignments(&variables)?, None)?;
-        for &service in choices.role.services().iter().filter(|service| **service != Service::GATEWAY) {
+        for &service in choices.role.services() {
             let mut unit = String::new();
             if !variables.is_empty() {
                 writeln!(unit, "[Service]\nEnvironmentFile={SITE_ENV}")?;

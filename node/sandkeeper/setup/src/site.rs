@@ -107,7 +107,7 @@ impl SiteArgs {
 }
 
 impl Site {
-    /// The variables for the HTTP clients of control nodes and agents. `dir` has [`AUTHORITIES`].
+    /// The variables for the HTTP clients of all services. `dir` has [`AUTHORITIES`].
     pub fn variables(&self, dir: &Path) -> BTreeMap<String, String> {
         let mut variables = BTreeMap::new();
         if !self.proxy.is_empty() {

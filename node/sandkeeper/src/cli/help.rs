@@ -18,7 +18,7 @@ pub(super) const GROUPS: [(&str, &[&str]); 11] = [
     ("Images, templates, volumes and events", &["image", "template", "volume", "history", "watch"]),
     ("Jobs", &["judge"]),
     ("Network access", &["egress", "secret"]),
-    ("Access", &["login", "context", "whoami", "token", "ssh-key", "tls"]),
+    ("Access", &["login", "context", "whoami", "token", "issuer", "owner", "ssh-key", "tls"]),
     ("Namespaces", &["namespace", "quota", "usage"]),
     ("Cluster operations", &["cluster", "agents", "capacity", "inspect", "bench"]),
     ("Servers", &["setup", "server", "agent", "gateway", "mcp"]),

@@ -36,7 +36,7 @@ const IGNORED_GLOBALS: [(&str, &[&str]); 10] = [
     ("setup", &["servers", "namespace", "output", "consistency", "deadline"]),
     ("server", &["servers", "namespace", "output", "consistency", "deadline"]),
     ("agent", &["namespace", "output", "consistency", "deadline"]),
-    ("gateway", &["namespace", "output", "consistency", "deadline"]),
+    ("gateway", &["namespace", "output", "consistency", "deadline", "jwt_file"]),
     ("inspect", &["servers", "consistency", "deadline"]),
     ("bench", &["consistency"]),
     ("completion", &["servers", "namespace", "output", "consistency", "deadline"]),

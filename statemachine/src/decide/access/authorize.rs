@@ -1,7 +1,7 @@
 //! Checks a command's principal again. The node that received the call has checked it, but on an older state.
 
 use crate::access::actor::Actor;
-use crate::access::{AccessCommand, EgressCommand, NewSecret, Principal, Role, SshCommand};
+use crate::access::{AccessCommand, EgressCommand, NewSecret, PeopleCommand, Principal, Role, SshCommand};
 use crate::cluster::backups::BackupChange;
 use crate::command::{CatalogAction, Command, Request, SandboxRef};
 use crate::draft::Draft;
@@ -14,6 +14,8 @@ use crate::volume::VolumeCommand;
 pub(super) enum Needs<'a> {
     /// Only the control plane and its offline tools.
     ControlPlane,
+    /// The control node that serves a call. It forwards the command as a client without credentials.
+    ServingNode,
     Admin,
     Operator,
     /// Anybody who may read the whole cluster.
@@ -84,7 +86,11 @@ pub(super) fn needs(command: &Command) -> Needs<'_> {
             | VolumeCommand::SalvageCheckpoint { .. } => Needs::ControlPlane,
         },
         Command::Access(command) => match &**command {
-            AccessCommand::CreateToken { .. }
+            AccessCommand::People(PeopleCommand::SignIn(_) | PeopleCommand::RecordUses(_)) => {
+                Needs::ServingNode
+            }
+            AccessCommand::People(_)
+            | AccessCommand::CreateToken { .. }
             | AccessCommand::RotateToken { .. }
             | AccessCommand::RevokeToken(_)
             | AccessCommand::RevokeCertificates { .. }
@@ -156,7 +162,7 @@ impl Needs<'_> {
         let operates = matches!(role, Role::Admin | Role::Operator);
         let uses = |namespace| role == Role::User && principal.namespace.as_ref() == Some(namespace);
         match *self {
-            Self::ControlPlane => false,
+            Self::ControlPlane | Self::ServingNode => false,
             Self::Admin => role == Role::Admin,
             Self::Operator => operates,
             Self::FleetReader => operates || (role == Role::Viewer && principal.namespace.is_none()),
@@ -203,6 +209,7 @@ impl Draft {
             Actor::Leader | Actor::Agent(_) => Ok(()),
             // The tool that restores a backup is a client, and its command is not forwardable.
             Actor::Client(_) if !self.state().is_secured() || matches!(needs, Needs::ControlPlane) => Ok(()),
+            Actor::Client(_) if matches!(needs, Needs::ServingNode) => Ok(()),
             Actor::Client(_) | Actor::Authenticated(_) => Err(Rejection::Unauthenticated(
                 "the cluster is secured, and the request has no token or client certificate".to_owned(),
             )),

@@ -1,19 +1,27 @@
-//! Decisions about access: who may give a command, grants, quotas, tokens, revocations, SSH keys, secrets and egress
-//! policies.
+//! Decisions about access: who may give a command, grants, quotas, tokens, revocations, issuers, owners, SSH keys,
+//! secrets and egress policies.
 
 mod authorize;
 mod egress;
 mod grants;
+mod issuers;
+mod logins;
+mod owners;
 mod policies;
 mod quotas;
+mod reach;
 mod rules;
 mod shares;
 mod ssh;
+mod ssh_owners;
 mod tokens;
 
 use smol_str::SmolStr;
 
-use crate::access::{AccessCommand, AccessEvent, Credential, ProtectionChange, Reencryption, SshKeyOrigin};
+use crate::access::{
+    AccessCommand, AccessEvent, Credential, PeopleCommand, PeopleEvent, ProtectionChange, Reencryption,
+    SshKeyOrigin,
+};
 use crate::context::DecisionContext;
 use crate::decide::Outcome;
 use crate::draft::{Cause, Draft};
@@ -47,9 +55,31 @@ impl Draft {
             }
             AccessCommand::Reencrypt(records) => Ok(self.reencrypt(cause, records)),
             AccessCommand::Protect(change) => Ok(self.protect(cause, change)),
+            AccessCommand::People(command) => self.decide_people(cause, command),
             AccessCommand::Ssh(command) => self.decide_ssh(cause, command),
             AccessCommand::Egress(command) => self.decide_egress(cause, command, context),
         }
+    }
+
+    fn decide_people(&mut self, cause: &mut Cause, command: &PeopleCommand) -> Result<Outcome, Rejection> {
+        match command {
+            PeopleCommand::SignIn(sign_in) => return self.sign_in(sign_in),
+            PeopleCommand::AddIssuer(issuer) => self.add_issuer(cause, issuer)?,
+            PeopleCommand::UpdateIssuer(issuer) => self.update_issuer(cause, issuer)?,
+            PeopleCommand::DeleteIssuer(name) => self.delete_issuer(cause, name)?,
+            PeopleCommand::Offboard { owner, keep } => self.offboard(cause, owner, keep)?,
+            PeopleCommand::Unblock(subject) => self.unblock(cause, subject),
+            PeopleCommand::Transfer { resource, owner } => self.transfer(cause, resource, owner.as_ref())?,
+            PeopleCommand::SetPrivate { namespace, is_private } => {
+                self.set_private(cause, namespace, *is_private)?
+            }
+            PeopleCommand::RecordUses(names) => self.record_uses(names),
+        }
+        Ok(Outcome::Done)
+    }
+
+    fn push_people(&mut self, cause: &mut Cause, event: PeopleEvent, reason: String) {
+        self.push_access(cause, AccessEvent::People(event), reason);
     }
 
     fn push_access(&mut self, cause: &mut Cause, event: AccessEvent, reason: String) {
@@ -126,6 +156,13 @@ impl Draft {
                  certificate",
                 caller.name
             )));
+        }
+        if keep.iter().any(|name| self.state().token(name).is_some_and(|token| token.login.is_some())) {
+            return Err(Rejection::FailedPrecondition(
+                "a login cannot be kept, because securing the cluster deletes its issuer; use a token or an admin \
+                 certificate"
+                    .to_owned(),
+            ));
         }
         let revoked = self.state().tokens_other_than(keep);
         let reason = format!(

@@ -17,11 +17,14 @@ use crate::limits::{
 use crate::rejection::Rejection;
 use crate::state::State;
 use crate::values::ids::{AgentId, Digest, Label, Timestamp};
+use crate::values::owner::Owner;
 
 /// The most expired tokens that one create deletes. More than one, so that the table shrinks.
 const PRUNED_PER_CREATE: usize = 8;
 /// An open call outlasts this many rotations of its token.
 const EARLIER_SECRETS: usize = 8;
+/// The most creators that a token records.
+const MAX_CREATORS: usize = 16;
 /// The longest overlap of a rotation, in nanoseconds: 30 days.
 const MAX_OVERLAP: i64 = 30 * DAY;
 
@@ -58,9 +61,10 @@ impl Draft {
             return Err(Rejection::TokenExists(spec.name.clone()));
         }
         // An expired token is kept for a while, so that its holder is told why it fails.
-        let is_full = state.tokens().len() >= MAX_TOKENS;
+        let is_full = state.tokens().len() - state.login_count() >= MAX_TOKENS;
         let cutoff = if is_full { now } else { now.plus(-EXPIRED_TOKEN_RETENTION_NANOS) };
-        let old = state.tokens().filter(|token| token.spec.name != spec.name && expired_by(token, cutoff));
+        let others = state.tokens().filter(|token| token.login.is_none() && token.spec.name != spec.name);
+        let old = others.filter(|token| expired_by(token, cutoff));
         let pruned = old.take(PRUNED_PER_CREATE).chain(state.token(&spec.name));
         let pruned: Vec<_> = pruned.map(|token| token.spec.name.clone()).collect();
         if is_full && pruned.is_empty() {
@@ -75,7 +79,7 @@ impl Draft {
         let expires = ttl.map(|ttl| now.plus(ttl));
         self.push_access(
             cause,
-            AccessEvent::TokenCreated { spec: spec.clone(), expires },
+            AccessEvent::TokenCreated { spec: spec.clone(), creators: self.creators_with(&[]), expires },
             describe(spec, expires, self.state()),
         );
         let token = self.state().token(&spec.name).expect("the token was just created");
@@ -97,6 +101,11 @@ impl Draft {
         if token.spec.hash == hash && token.rotation.is_some() {
             return Ok(Outcome::Token(Box::new(token.clone())));
         }
+        if token.login.is_some() {
+            return Err(Rejection::FailedPrecondition(format!(
+                "cannot rotate {name}: it is a login; sign in again"
+            )));
+        }
         if token.spec.join.is_some() || token.expires.is_some_and(|expires| expires <= now) {
             let why = if token.spec.join.is_some() { "is a join token" } else { "has expired" };
             return Err(Rejection::FailedPrecondition(format!(
@@ -115,15 +124,36 @@ impl Draft {
         let earlier = token.secrets().take(if overlap > 0 { EARLIER_SECRETS } else { 0 });
         let earlier = earlier.map(|(hash, until)| (hash, until.min(end))).collect();
         let rotation = Box::new(Rotation { time: now, first: *token.first_hash(), earlier });
+        // After a rotation without an overlap, only the caller knows a secret that works.
+        let earlier_creators = token.creators.as_deref().filter(|_| overlap > 0).unwrap_or_default();
+        let creators = self.creators_with(earlier_creators);
         let described = describe(&token.spec, expires, self.state());
         let reason = format!("{described}, old secret ends {}", self.state().format_time(end));
         self.push_access(
             cause,
-            AccessEvent::TokenRotated { name: name.clone(), hash, rotation, expires },
+            AccessEvent::TokenRotated { name: name.clone(), hash, rotation, creators, expires },
             reason,
         );
         let token = self.state().token(name).expect("the token was just rotated");
         Ok(Outcome::Token(Box::new(token.clone())))
+    }
+
+    /// The creators of the caller's token, the caller, and then `others`. None if that is nobody.
+    fn creators_with(&self, others: &[Owner]) -> Option<Vec<Owner>> {
+        let own_token = self.principal.as_ref().and_then(|caller| match &caller.credential {
+            Credential::Token(proof) => self.state().token_with_hash(&proof.hash()),
+            Credential::Certificate { .. } => None,
+        });
+        let inherited = own_token.into_iter().flat_map(|token| token.creators.iter().flatten());
+        let mut creators: Vec<Owner> = Vec::new();
+        for creator in inherited.chain(&self.owner).chain(others) {
+            if !creators.iter().any(|known| known.is(creator)) {
+                creators.push(creator.clone());
+            }
+        }
+        // The first ones stay, so a long chain of tokens cannot hide who began it.
+        creators.truncate(MAX_CREATORS);
+        (!creators.is_empty()).then_some(creators)
     }
 
     pub(super) fn set_signing_key(
@@ -252,7 +282,7 @@ fn check_token(spec: &TokenSpec, ttl: Option<i64>) -> Result<(), Rejection> {
 }
 
 /// The token as its event describes it.
-fn describe(spec: &TokenSpec, expires: Option<Timestamp>, state: &State) -> String {
+pub(super) fn describe(spec: &TokenSpec, expires: Option<Timestamp>, state: &State) -> String {
     let mut text = format!("token {}: role {}", spec.name, spec.role.as_str());
     let details = (spec.namespace.iter().map(|namespace| format!("namespace {namespace}")))
         .chain(spec.grants.names().map(|grant| format!("grant {grant}")))

@@ -112,6 +112,10 @@ impl Draft {
 
     pub(super) fn require_free_name(&self, name: &SandboxName) -> Result<(), Rejection> {
         match self.state().sandbox_named(name) {
+            // The id of a sandbox opens its public previews.
+            Some(holder) if !self.reach.includes(holder.owner()) => Err(Rejection::FailedPrecondition(
+                format!("somebody else has a sandbox named {name}; choose another name"),
+            )),
             Some(holder) => Err(Rejection::NameTaken { name: name.clone(), holder: holder.id.clone() }),
             None => Ok(()),
         }
@@ -149,6 +153,7 @@ impl Draft {
         }
         self.resolve_image_mounts(&mut spec, &[])?;
         spec.bind_host_mounts();
+        self.assign_owner(&mut spec);
         self.confine(&mut spec)?;
         self.require_offered_devices(&spec.template)?;
         self.govern(&mut spec)?;

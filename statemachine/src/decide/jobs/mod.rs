@@ -68,6 +68,7 @@ impl Draft {
             JobCommand::FinishCallback(id) => Ok(self.finish_callback(cause, id, "")),
             JobCommand::Delete { namespace, id } => {
                 let job = self.state().job(id).filter(|job| job.name.namespace == *namespace);
+                let job = job.filter(|job| self.reach.includes(job.owner.as_ref()));
                 let job = job.ok_or_else(|| Rejection::JobNotFound(id.to_string()))?.clone();
                 self.push_job(cause, id, &job.name, JobEvent::Deleted, "deleted by the caller");
                 self.release_results(cause, &[job]);

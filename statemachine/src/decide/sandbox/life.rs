@@ -22,15 +22,19 @@ use crate::values::text_map::Labels;
 impl Draft {
     /// Resolves a command's target.
     pub(in crate::decide) fn target(&self, target: &Target) -> Result<Sandbox, Rejection> {
+        let is_visible = |found: &&Sandbox| {
+            self.caller_sees(&found.spec.name.namespace) && self.reach.includes(found.owner())
+        };
         let found = match &target.sandbox {
-            SandboxRef::Id { id, .. } => {
-                let visible =
-                    self.state().sandbox(id).filter(|found| self.caller_sees(&found.spec.name.namespace));
-                visible.ok_or_else(|| Rejection::SandboxNotFound(id.to_string()))?
-            }
+            SandboxRef::Id { id, .. } => self
+                .state()
+                .sandbox(id)
+                .filter(is_visible)
+                .ok_or_else(|| Rejection::SandboxNotFound(id.to_string()))?,
             SandboxRef::Name(name) => self
                 .state()
                 .sandbox_named(name)
+                .filter(is_visible)
                 .ok_or_else(|| Rejection::SandboxNotFound(name.to_string()))?,
         };
         match target.expected_revision {
@@ -76,7 +80,7 @@ impl Draft {
             self.state().may_enter(principal, &sandbox)?;
         }
         let image = update.image.as_ref().map_or(Ok(None), |asked| self.new_image(&sandbox, asked))?;
-        let labels = update.labels.as_ref().map(|new| with_owner(new, &status.labels)).transpose()?;
+        let labels = update.labels.as_ref().map(|new| with_ssh_key_label(new, &status.labels)).transpose()?;
         let keep_files = update.keep_files.filter(|()| !sandbox.spec.template.options().keeps_files());
         if keep_files.is_some() {
             self.check_always_keepable(&sandbox)?;
@@ -356,7 +360,7 @@ fn record_growth(
 }
 
 /// The labels that replace `old`. A box keeps the label without which its owner could not log in.
-fn with_owner(new: &Labels, old: &Labels) -> Result<Labels, Rejection> {
+fn with_ssh_key_label(new: &Labels, old: &Labels) -> Result<Labels, Rejection> {
     let Some(owner) = old.get(SSH_KEY).filter(|_| new.get(SSH_KEY).is_none()) else {
         return Ok(new.clone());
     };

@@ -47,6 +47,7 @@ impl Draft {
         } else {
             self.template_named(&name)?
         };
+        self.check_home_of(&template)?;
         let StartPlan { merged, start, instance } = self.plan_start(&template, create, from, context)?;
         // Outdated instances go first, so that the new ones can accumulate. Their volumes may have other sizes.
         if start != TemplateStart::Customized
@@ -190,6 +191,7 @@ impl Draft {
                     && self.has_capacity_for_claim(agent, instance, &shape, context)
                     && (!is_foreign_job || capabilities.features.contains(Capabilities::CLAIM_NAMESPACE))
             }) && self.principal.as_ref().is_none_or(|principal| state.may_enter(principal, instance).is_ok())
+                && self.reaches_snapshots_of(instance)
                 && self.has_network(instance, spec)
                 // The shape already demands that feature for the other egress settings.
                 && (instance.spec.template.options().egress == spec.template.options().egress
@@ -238,6 +240,7 @@ impl Draft {
         self.check_new_record(cause, &create.spec, &create.labels)?;
         let CreateSandbox { mut spec, labels, expiry, failure_policy, recovery_timeout_seconds, .. } = create;
         spec.template_mut().volumes = instance.spec.template.mounts_for(&spec.name.name);
+        self.assign_owner(&mut spec);
         let expire_time = self.admit(&mut spec, expiry)?;
         let subject = Subject::of_sandbox(&instance.id, &spec.name, instance.status.agent.clone());
         let agent = instance.holder().and_then(|agent| self.state().agent(agent));

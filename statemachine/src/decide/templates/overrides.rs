@@ -125,6 +125,7 @@ fn merged_template(base: &SharedSpec, own: &SharedSpec, from: &FromTemplate) -> 
         kept_files: None,
         layer: None,
         lost_files: None,
+        owner: None,
         agent_selector: overlaid(&base.agent_selector, &own.agent_selector),
     }
 }

@@ -125,7 +125,7 @@ impl Draft {
             (_, VolumeKind::Named) => format!("terminate {name} first"),
             _ => format!("it is deleted when {name} is terminated"),
         };
-        Err(Self::in_use(volume, &holder, advice))
+        Err(self.in_use(volume, &holder, advice))
     }
 
     /// Fails if a generation may write to the volume.
@@ -145,7 +145,7 @@ impl Draft {
             (None, Phase::Stopping | Phase::Terminating) => format!("wait until {name} has stopped"),
             (None, _) => format!("stop {name} first"),
         };
-        Err(Self::in_use(volume, &holder, advice))
+        Err(self.in_use(volume, &holder, advice))
     }
 
     pub(super) fn resize_volume(
@@ -176,7 +176,7 @@ impl Draft {
                 "its saved memory depends on the size; stop {} first, which discards the memory; --keep-files keeps the rest",
                 holder.spec.name.name
             );
-            return Err(Self::in_use(&volume, &holder, advice));
+            return Err(self.in_use(&volume, &holder, advice));
         }
         // Placement checks the disk space for an unpinned volume when it is next attached.
         if let Some(agent) = volume.pinned_to().and_then(|agent| self.state().agent(agent))

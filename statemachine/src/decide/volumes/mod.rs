@@ -106,7 +106,15 @@ impl Draft {
     }
 
     fn volume_named(&self, name: &VolumeName) -> Result<Volume, Rejection> {
-        self.state().volume_named(name).cloned().ok_or_else(|| Rejection::VolumeNotFound(name.clone()))
+        // A warm instance has no owner, but its volumes may have the data of somebody's snapshot.
+        let is_reached = |volume: &&Volume| {
+            let holder = volume.holder.as_ref().and_then(|id| self.state().sandbox(id));
+            self.reach.includes(volume.owner.as_ref())
+                && holder
+                    .is_none_or(|holder| !holder.spec.template.is_warm() || self.reaches_snapshots_of(holder))
+        };
+        let found = self.state().volume_named(name).filter(is_reached);
+        found.cloned().ok_or_else(|| Rejection::VolumeNotFound(name.clone()))
     }
 
     fn holder_of(&self, volume: &Volume) -> Option<Sandbox> {
@@ -114,7 +122,13 @@ impl Draft {
     }
 
     /// Rejects a command because a sandbox holds the volume.
-    fn in_use(volume: &Volume, holder: &Sandbox, advice: String) -> Rejection {
+    fn in_use(&self, volume: &Volume, holder: &Sandbox, advice: String) -> Rejection {
+        if !self.reach.includes(holder.owner()) {
+            return Rejection::FailedPrecondition(format!(
+                "somebody else's sandbox holds volume {}",
+                volume.name
+            ));
+        }
         Rejection::VolumeInUse {
             volume: volume.name.clone(),
             holder: holder.spec.name.name.clone(),

@@ -17,6 +17,7 @@ use crate::volume::{
 impl Draft {
     pub(super) fn snapshot_named(&self, name: &SnapshotName) -> Result<VolumeSnapshot, Rejection> {
         let found = self.state().volume_snapshot_named(name);
+        let found = found.filter(|snapshot| self.reaches(&name.namespace, snapshot.owner.as_ref()));
         found.cloned().ok_or_else(|| Rejection::SnapshotNotFound(name.clone()))
     }
 
@@ -62,6 +63,9 @@ impl Draft {
         }
         // Creating a snapshot of the same volume again changes only its number of ready clones.
         if let Some(existing) = &existing {
+            if !self.reach.includes(existing.owner.as_ref()) {
+                return Err(Rejection::SnapshotExists { name, volume: "somebody else's volume".to_owned() });
+            }
             let origin = existing.origin.volume_name.short();
             if existing.origin.volume_name != *volume {
                 return Err(Rejection::SnapshotExists { name, volume: format!("volume {origin}") });

@@ -3,6 +3,8 @@
 pub(super) mod authorities;
 pub(super) mod egress;
 pub(super) mod egress_plan;
+pub(super) mod owners;
+pub(crate) mod people;
 pub(super) mod sealed;
 pub(super) mod ssh;
 
@@ -14,6 +16,7 @@ use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
 
 use self::egress::{EgressRecord, EgressTable};
+use self::people::{PeopleRecord, PeopleTable};
 use self::ssh::{SshRecord, SshTable};
 use super::State;
 use super::digest::RecordSum;
@@ -40,6 +43,7 @@ pub(crate) struct AccessTable {
     protection: Option<Arc<Protection>>,
     last_revocation: Option<Revision>,
     ssh: SshTable,
+    people: PeopleTable,
     pub(super) egress: EgressTable,
     token_hashes: OrdMap<[u8; 32], Arc<Token>>,
 }
@@ -58,6 +62,7 @@ pub(crate) enum AccessRecord {
     RevokedAt(SmolStr, Timestamp),
     Protection(Arc<Protection>),
     LastRevocation(Revision),
+    People(PeopleRecord),
 }
 
 impl AccessRecord {
@@ -92,6 +97,7 @@ impl AccessTable {
             )
             .chain(self.protection.clone().map(AccessRecord::Protection))
             .chain(self.last_revocation.map(AccessRecord::LastRevocation))
+            .chain(self.people.records().map(AccessRecord::People))
     }
 
     pub(super) fn add_to(&self, sum: &mut RecordSum) {
@@ -141,15 +147,20 @@ impl State {
         self.access.tokens.values().map(Arc::as_ref)
     }
 
-    /// The tokens that expire within a week, and were issued or rotated at least two weeks before that. A token with a
-    /// shorter lifetime is meant to expire.
+    /// The tokens that [expire soon](Self::expires_soon).
     pub fn expiring_tokens(&self, now: Timestamp) -> impl Iterator<Item = &Token> {
+        self.tokens().filter(move |token| self.expires_soon(token, now))
+    }
+
+    /// Whether a token expires within a week, and was issued or rotated at least two weeks before that. A login, and a
+    /// token with a shorter lifetime, are meant to expire.
+    pub fn expires_soon(&self, token: &Token, now: Timestamp) -> bool {
         const WEEK: i64 = 7 * DAY;
-        self.tokens().filter(move |token| {
-            let issued = token.rotation.as_ref().map_or(token.created, |rotation| rotation.time);
-            let is_due = |end: Timestamp| end <= now.plus(WEEK) && issued.plus(2 * WEEK) <= end;
-            token.expires.is_some_and(is_due) && self.token_state(token, now) == TokenState::Active
-        })
+        let issued = token.rotation.as_ref().map_or(token.created, |rotation| rotation.time);
+        let is_due = |end: Timestamp| end <= now.plus(WEEK) && issued.plus(2 * WEEK) <= end;
+        token.login.is_none()
+            && token.expires.is_some_and(is_due)
+            && self.token_state(token, now) == TokenState::Active
     }
 
     /// Whether a token works at `now`. A token of a backup may have been revoked after the backup was taken.
@@ -226,6 +237,11 @@ impl State {
         self.ssh().keys(namespace, after).filter(move |key| key.is_live(now))
     }
 
+    /// An SSH key by its id, even if it has expired.
+    pub fn ssh_key(&self, id: SshKeyId) -> Option<&SshKey> {
+        self.ssh().key(id)
+    }
+
     /// The SSH keys with this origin. None: all.
     pub(crate) fn ssh_keys_from(&self, origin: Option<&SshKeyOrigin>) -> Vec<SshKeyId> {
         let keys =
@@ -249,6 +265,12 @@ impl State {
         old.is_some()
     }
 
+    /// Removes the record that `take` takes out of the table of people.
+    pub(crate) fn remove_people(&mut self, take: impl FnOnce(&mut PeopleTable) -> Option<PeopleRecord>) {
+        let old = take(&mut self.access.people).map(AccessRecord::People);
+        self.subtract_access(old.as_ref());
+    }
+
     /// Removes the record that `take` takes out of the egress table. Returns whether there was one.
     pub(crate) fn remove_egress(
         &mut self,
@@ -270,6 +292,7 @@ impl State {
                 old
             }
             AccessRecord::Token(token) => {
+                table.people.index(token);
                 table.token_hashes.extend(token.hashes().map(|hash| (hash, Arc::clone(token))));
                 table.tokens.insert(token.spec.name.clone(), Arc::clone(token)).map(AccessRecord::Token)
             }
@@ -291,6 +314,7 @@ impl State {
             AccessRecord::LastRevocation(revision) => {
                 table.last_revocation.replace(*revision).map(AccessRecord::LastRevocation)
             }
+            AccessRecord::People(record) => table.people.put(record).map(AccessRecord::People),
             AccessRecord::Ssh(record) => table.ssh.put(record).map(AccessRecord::Ssh),
             AccessRecord::Egress(record) => table.egress.put(record).map(AccessRecord::Egress),
             AccessRecord::DefaultQuota(quota) => {
@@ -315,6 +339,7 @@ impl State {
     /// Removes a token and returns it.
     pub(crate) fn take_token(&mut self, name: &Label) -> Option<Arc<Token>> {
         let old = self.access.tokens.remove(name)?;
+        self.access.people.unindex(&old);
         for hash in old.hashes() {
             self.access.token_hashes.remove(&hash);
         }

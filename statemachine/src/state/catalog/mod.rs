@@ -318,7 +318,7 @@ impl State {
         let old = self.take_catalog_record(&namespace, &key);
         self.sum.add(|| record.digest());
         self.uses.count_record(&record, 1);
-        self.meter_storage(&namespace, record.item.charged_bytes());
+        self.meter_storage(&namespace, None, record.item.charged_bytes());
         let catalogs = &mut self.catalogs;
         match &record.item {
             Item::SharedTag(name, _) => {
@@ -369,7 +369,7 @@ impl State {
         }
         self.sum.remove(|| record.digest());
         self.uses.count_record(&record, -1);
-        self.meter_storage(namespace, record.item.charged_bytes().wrapping_neg());
+        self.meter_storage(namespace, None, record.item.charged_bytes().wrapping_neg());
         Some(record)
     }
 }

@@ -19,6 +19,7 @@ use crate::image_name::BlobDigest;
 use crate::job::{JobCallback, JobInput, JobNote, JobResult};
 use crate::limits::MAX_REASON_BYTES;
 use crate::values::ids::{Digest, Label, SandboxId, SandboxName, Timestamp};
+use crate::values::owner::Owner;
 use crate::version::JOB_COUNT_SINCE;
 
 /// The memory overhead of a job in addition to its input or output, including the text of an error.
@@ -42,6 +43,9 @@ pub struct Job {
     /// Its callback, until that is delivered or given up.
     #[serde(with = "tags::JobCallback")]
     pub callback: Option<Arc<JobCallback>>,
+    /// Its owner. None: it is open to its namespace.
+    #[serde(with = "tags::Owner")]
+    pub owner: Option<Owner>,
     /// How long its result is kept, in nanoseconds.
     pub retention: i64,
     /// Its input or its result.

@@ -21,6 +21,7 @@ use crate::status::legacy_reasons;
 use crate::status::wait::{Need, Undo, Wait};
 use crate::values::allotment::Allotment;
 use crate::values::ids::{AgentId, Digest, Generation, Revision, SandboxId, Timestamp};
+use crate::values::owner::Owner;
 use crate::values::resources::Resources;
 use crate::values::text_map::Labels;
 
@@ -95,6 +96,13 @@ impl Deref for Sandbox {
 
     fn deref(&self) -> &SandboxRecord {
         &self.0
+    }
+}
+
+impl Sandbox {
+    /// Its owner. None: it is open to its namespace.
+    pub fn owner(&self) -> Option<&Owner> {
+        self.spec.template.owner.as_ref()
     }
 }
 

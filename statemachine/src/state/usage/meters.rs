@@ -1,4 +1,4 @@
-//! What each namespace has held over time, and when it last had its turn. A bare state keeps both.
+//! What each namespace and each of its owners has held over time, and when it last had its turn. A bare state keeps both.
 //!
 //! Between two changes, a namespace's total grows along a line: `rate * time + offset`. The table keeps the line that was
 //! in force at the end of each hour with a change, so totals are exact at every full hour, and after the last event.
@@ -14,6 +14,7 @@ use crate::encoding::digest_of;
 use crate::spec::SandboxSpec;
 use crate::state::State;
 use crate::values::ids::{Digest, Label, Timestamp};
+use crate::values::owner::Owner;
 use crate::version::TEAMS_SINCE;
 
 /// An hour in nanoseconds.
@@ -39,6 +40,31 @@ pub struct Consumption {
     pub memory_bytes: u128,
     /// See [`crate::Usage::storage_bytes`].
     pub storage_bytes: u128,
+}
+
+/// Whose usage is metered.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[non_exhaustive]
+pub struct Account {
+    /// The namespace.
+    pub namespace: Label,
+    /// None: the whole namespace.
+    pub owner: Option<Owner>,
+}
+
+impl Account {
+    /// The account of a whole namespace.
+    pub fn of(namespace: &Label) -> Self {
+        Self { namespace: namespace.clone(), owner: None }
+    }
+
+    fn record(&self, hour: Timestamp, line: Arc<Line>) -> MeterRecord {
+        let namespace = self.namespace.clone();
+        match self.owner.clone() {
+            Some(owner) => MeterRecord::OwnerLine(namespace, owner, hour, line),
+            None => MeterRecord::Line(namespace, hour, line),
+        }
+    }
 }
 
 /// The rate and the offset for each field of [`Consumption`]. Offsets are negative numbers too, so they wrap.
@@ -77,7 +103,7 @@ fn days_before(now: Timestamp, days: i64) -> Timestamp {
 #[cfg_attr(test, derive(PartialEq))]
 pub(crate) struct Meters {
     /// By the start of their hour, or the end of a long gap in it. No line equals the one before it.
-    lines: OrdMap<Label, OrdMap<Timestamp, Arc<Line>>>,
+    lines: OrdMap<Account, OrdMap<Timestamp, Arc<Line>>>,
     /// When a sandbox of each namespace last left a queue of each agent pool, if that was today or yesterday.
     turns: OrdMap<(Label, Label), Timestamp>,
 }
@@ -87,6 +113,7 @@ pub(crate) struct Meters {
 pub(crate) enum MeterRecord {
     Line(Label, Timestamp, Arc<Line>),
     Turn((Label, Label), Timestamp),
+    OwnerLine(Label, Owner, Timestamp, Arc<Line>),
 }
 
 impl MeterRecord {
@@ -97,15 +124,21 @@ impl MeterRecord {
 
 impl Meters {
     pub(crate) fn records(&self) -> impl Iterator<Item = MeterRecord> {
-        let lines = self.lines.iter().flat_map(|(namespace, lines)| {
-            lines.iter().map(|(hour, line)| MeterRecord::Line(namespace.clone(), *hour, Arc::clone(line)))
+        let lines = self.lines.iter().flat_map(|(account, lines)| {
+            lines.iter().map(|(hour, line)| account.record(*hour, Arc::clone(line)))
         });
         lines.chain(self.turns.iter().map(|(key, time)| MeterRecord::Turn(key.clone(), *time)))
     }
 
+    /// Inserts a line, and returns the record that it replaces.
+    fn put_line(&mut self, account: &Account, hour: Timestamp, line: Arc<Line>) -> Option<MeterRecord> {
+        let old = self.lines.entry(account.clone()).or_default().insert(hour, line)?;
+        Some(account.record(hour, old))
+    }
+
     /// The line of the last hour that begins before `time`.
-    fn line_before(&self, namespace: &Label, time: Timestamp) -> Line {
-        let found = self.lines.get(namespace).and_then(|lines| lines.get_prev(&time.plus(-1)));
+    fn line_before(&self, account: &Account, time: Timestamp) -> Line {
+        let found = self.lines.get(account).and_then(|lines| lines.get_prev(&time.plus(-1)));
         found.map_or_else(Line::default, |(_, line)| **line)
     }
 }
@@ -113,7 +146,14 @@ impl Meters {
 impl State {
     /// The namespaces that have recorded usage, in order.
     pub fn metered_namespaces(&self, start: Bound<Label>) -> impl Iterator<Item = &Label> {
-        self.meters.lines.range((start, Bound::Unbounded)).map(|(namespace, _)| namespace)
+        self.accounts(start).filter(|account| account.owner.is_none()).map(|account| &account.namespace)
+    }
+
+    /// The accounts of those namespaces. A namespace's own precedes those of its owners.
+    pub fn accounts(&self, start: Bound<Label>) -> impl Iterator<Item = &Account> {
+        let first = start.as_ref().map(Account::of);
+        let accounts = self.meters.lines.range((first, Bound::Unbounded)).map(|(account, _)| account);
+        accounts.skip_while(move |account| start.as_ref() == Bound::Excluded(&account.namespace))
     }
 
     /// Since when usage is known by the hour. The times of queries are real times.
@@ -138,12 +178,17 @@ impl State {
 
     /// A namespace's consumption in a period. The period must already be rounded as by [`Self::usage_period`].
     pub fn consumption(&self, namespace: &Label, since: Timestamp, until: Timestamp) -> Consumption {
+        self.consumption_of(&Account::of(namespace), since, until)
+    }
+
+    /// Like [`Self::consumption`], for any account.
+    pub fn consumption_of(&self, account: &Account, since: Timestamp, until: Timestamp) -> Consumption {
         let [start, end] = [since, until].map(|time| self.nearest_reading(time));
         let total = |time: Timestamp| {
             if time <= self.metered_since() {
                 [0; 4]
             } else {
-                self.meters.line_before(namespace, time).at(time)
+                self.meters.line_before(account, time).at(time)
             }
         };
         let before = total(start);
@@ -152,7 +197,7 @@ impl State {
         // A jump of cluster time looked like downtime, but nothing ran in it.
         for (skip_start, skip_end) in self.timeline().skipped() {
             let nanos = skip_end.min(end).0.saturating_sub(skip_start.max(start).0).max(0);
-            let Line(rates) = self.meters.line_before(namespace, skip_end);
+            let Line(rates) = self.meters.line_before(account, skip_end);
             for (used, (rate, _)) in used.iter_mut().zip(rates) {
                 *used = used.saturating_sub(product(rate, Timestamp(nanos)));
             }
@@ -182,7 +227,7 @@ impl State {
             self.meter_allocations(&sandbox.spec, 0, sandbox.status.held.len());
         }
         for namespace in self.namespaces() {
-            self.meter_storage(&namespace, self.usage(&namespace).storage_bytes);
+            self.meter_storage(&namespace, None, self.usage(&namespace).storage_bytes);
         }
     }
 
@@ -191,28 +236,39 @@ impl State {
         let change = (after as u64).wrapping_sub(before as u64);
         let resources = spec.template.resources;
         let amounts = [1, resources.cpu_millis, resources.memory_bytes, 0];
-        self.meter(&spec.name.namespace, amounts.map(|amount| amount.wrapping_mul(change)));
+        self.meter(
+            &spec.name.namespace,
+            spec.template.owner.as_ref(),
+            amounts.map(|amount| amount.wrapping_mul(change)),
+        );
     }
 
     /// Records that a namespace's storage changes from the current event on. `change` is a wrapping difference.
-    pub(in crate::state) fn meter_storage(&mut self, namespace: &Label, change: u64) {
-        self.meter(namespace, [0, 0, 0, change]);
+    pub(in crate::state) fn meter_storage(&mut self, namespace: &Label, owner: Option<&Owner>, change: u64) {
+        self.meter(namespace, owner, [0, 0, 0, change]);
     }
 
     /// Changes that cancel out within an event leave no trace. Nothing counts while a snapshot is loaded, because its
     /// cluster record is set last.
-    fn meter(&mut self, namespace: &Label, change: [u64; 4]) {
+    fn meter(&mut self, namespace: &Label, owner: Option<&Owner>, change: [u64; 4]) {
         if change == [0; 4] || self.cluster_version() < TEAMS_SINCE {
             return;
         }
+        self.bend_line(&Account::of(namespace), change);
+        if owner.is_some() {
+            self.bend_line(&Account { namespace: namespace.clone(), owner: owner.cloned() }, change);
+        }
+    }
+
+    fn bend_line(&mut self, account: &Account, change: [u64; 4]) {
         // A correction of time needs the rates before a gap, so the changes after it get a line of their own.
         let hour =
             floor(self.last_time, USAGE_HOUR).max(self.timeline().end_of_gap(LONG_GAP).unwrap_or_default());
-        let line = self.meters.line_before(namespace, hour.plus(1)).bent(self.last_time, change);
-        if line == self.meters.line_before(namespace, hour) {
-            self.remove_line(namespace, hour);
+        let line = self.meters.line_before(account, hour.plus(1)).bent(self.last_time, change);
+        if line == self.meters.line_before(account, hour) {
+            self.remove_line(account, hour);
         } else {
-            self.put_meter(MeterRecord::Line(namespace.clone(), hour, line.into()));
+            self.put_meter(account.record(hour, line.into()));
         }
     }
 
@@ -229,7 +285,7 @@ impl State {
         }
         let Meters { lines, turns } = self.meters.clone();
         let first = days_before(now, USAGE_DAYS);
-        for (namespace, lines) in &lines {
+        for (account, lines) in &lines {
             let mut following = lines.keys().skip(1);
             for (hour, line) in lines.range(..days_before(now, USAGE_HOURLY_DAYS)) {
                 let is_needed = match following.next() {
@@ -237,7 +293,7 @@ impl State {
                     None => *hour >= first || line.0.iter().any(|(rate, _)| *rate > 0),
                 };
                 if !is_needed {
-                    self.remove_line(namespace, *hour);
+                    self.remove_line(account, *hour);
                 }
             }
         }
@@ -252,8 +308,10 @@ impl State {
         self.sum.add(|| record.digest());
         let old = match record {
             MeterRecord::Line(namespace, hour, line) => {
-                let old = self.meters.lines.entry(namespace.clone()).or_default().insert(hour, line);
-                old.map(|old| MeterRecord::Line(namespace, hour, old))
+                self.meters.put_line(&Account { namespace, owner: None }, hour, line)
+            }
+            MeterRecord::OwnerLine(namespace, owner, hour, line) => {
+                self.meters.put_line(&Account { namespace, owner: Some(owner) }, hour, line)
             }
             MeterRecord::Turn(key, time) => {
                 self.meters.turns.insert(key.clone(), time).map(|old| MeterRecord::Turn(key, old))
@@ -265,13 +323,13 @@ impl State {
         old.is_none()
     }
 
-    fn remove_line(&mut self, namespace: &Label, hour: Timestamp) {
-        let Some(lines) = self.meters.lines.get_mut(namespace) else { return };
+    fn remove_line(&mut self, account: &Account, hour: Timestamp) {
+        let Some(lines) = self.meters.lines.get_mut(account) else { return };
         if let Some(old) = lines.remove(&hour) {
-            self.sum.remove(|| MeterRecord::Line(namespace.clone(), hour, old).digest());
+            self.sum.remove(|| account.record(hour, old).digest());
         }
         if lines.is_empty() {
-            self.meters.lines.remove(namespace);
+            self.meters.lines.remove(account);
         }
     }
 }

@@ -319,7 +319,7 @@ impl State {
     pub(crate) fn put_volume(&mut self, volume: Volume) {
         self.take_volume(&volume.id);
         self.sum.add(|| volume.digest());
-        self.meter_storage(&volume.name.namespace, volume.size_bytes);
+        self.meter_storage(&volume.name.namespace, volume.owner.as_ref(), volume.size_bytes);
         let table = &mut self.volumes;
         table.volume_names.insert((volume.name.clone(), volume.created), volume.id);
         table.derived.extend(volume.snapshot.as_ref().map(|(snapshot, _)| (*snapshot, volume.id)));
@@ -364,7 +364,7 @@ impl State {
                 table.pinned.remove(&pin.agent);
             }
         }
-        self.meter_storage(&old.name.namespace, old.size_bytes.wrapping_neg());
+        self.meter_storage(&old.name.namespace, old.owner.as_ref(), old.size_bytes.wrapping_neg());
         Some(old)
     }
 
@@ -372,7 +372,7 @@ impl State {
     pub(crate) fn put_volume_snapshot(&mut self, snapshot: VolumeSnapshot) {
         self.take_volume_snapshot(&snapshot.id);
         self.sum.add(|| snapshot.digest());
-        self.meter_storage(&snapshot.name.namespace, snapshot.charged_bytes());
+        self.meter_storage(&snapshot.name.namespace, snapshot.owner.as_ref(), snapshot.charged_bytes());
         let table = &mut self.volumes;
         let id = snapshot.id;
         table.snapshot_names.insert(snapshot.name.clone(), id);
@@ -397,7 +397,7 @@ impl State {
         table.damaged.remove(id);
         table.origins.remove(&(old.origin.volume, *id));
         table.ready.remove(id);
-        self.meter_storage(&old.name.namespace, old.charged_bytes().wrapping_neg());
+        self.meter_storage(&old.name.namespace, old.owner.as_ref(), old.charged_bytes().wrapping_neg());
         Some(old)
     }
 }

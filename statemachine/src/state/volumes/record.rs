@@ -6,6 +6,7 @@ use uuid::Uuid;
 use crate::cluster::timeline::Timeline;
 use crate::encoding::{digest_of, tags};
 use crate::values::ids::{AgentId, Digest, Generation, Label, Revision, SandboxId, Timestamp};
+use crate::values::owner::Owner;
 use crate::volume::{
     Checkpoint, CheckpointOffer, Damage, SavedMemory, SnapshotName, SnapshotOrigin, VolumeId, VolumeName,
     format_time,
@@ -56,6 +57,9 @@ pub struct Volume {
     /// Of a machine volume: it is emptied as soon as it is detached.
     #[serde(with = "tags::Discarded")]
     pub discarded: Option<()>,
+    /// Its owner. None: it is open to its namespace.
+    #[serde(with = "tags::Owner")]
+    pub owner: Option<Owner>,
     /// The revision of the last event about it.
     pub revision: Revision,
 }
@@ -173,6 +177,9 @@ pub struct VolumeSnapshot {
     /// Set while its checkpoint cannot be restored.
     #[serde(with = "tags::Damage")]
     pub damage: Option<Damage>,
+    /// Its owner. None: it is open to its namespace.
+    #[serde(with = "tags::Owner")]
+    pub owner: Option<Owner>,
     /// The revision of the last event about it.
     pub revision: Revision,
 }

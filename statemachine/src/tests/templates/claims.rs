@@ -117,6 +117,8 @@ fn grants_hold_for_updates_of_a_template() {
         namespace,
         grants: Grants::default(),
         on_behalf_of: None,
+        subject: None,
+        acts_for: None,
     };
     let call = |world: &mut World, command| {
         world.run(&Request { actor: Actor::Principal(user.clone().into()), id: None, command }).0

@@ -44,6 +44,8 @@ fn operator(grants: Grants) -> Principal {
         namespace: None,
         grants,
         on_behalf_of: None,
+        subject: None,
+        acts_for: None,
     }
 }
 

@@ -123,6 +123,7 @@ fn version_5_matches_its_golden_file() {
         "allotment",
         "reservation",
         "devices",
+        "owner",
     ];
     let text =
         later.iter().fold(kinds.join("\n"), |text, field| text.replace(&format!("{field}: None, "), ""));

@@ -163,6 +163,8 @@ fn only_a_gateway_uses_a_template_outside_the_namespace_that_it_acts_in() {
             namespace: Some(label("team")),
             grants: Grants::ALL,
             on_behalf_of: None,
+            subject: None,
+            acts_for: None,
         };
         let request = Request {
             actor: Actor::Principal(principal.into()),

@@ -10,6 +10,7 @@ mod life_cycle;
 mod lifetimes;
 mod machines;
 mod memory_snapshots;
+mod owners;
 mod properties;
 mod queues;
 mod repairs;

@@ -128,6 +128,8 @@ pub fn principal(role: Role, namespace: &str) -> Principal {
         namespace: Some(namespace.parse().unwrap()),
         grants: Grants::default(),
         on_behalf_of: None,
+        subject: None,
+        acts_for: None,
     }
 }
 

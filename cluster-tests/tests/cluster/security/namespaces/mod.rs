@@ -1,5 +1,6 @@
 //! A principal of one namespace learns and changes nothing of another, through any RPC.
 
+mod colleague;
 mod dynamic;
 mod requests;
 mod tenant;
@@ -172,6 +173,7 @@ async fn probe_all(cluster: &Cluster, raw: &Raw, own: &'static str, victim: &Ten
             // The sandbox has no ports, which only its agent checks.
             "ForwardPort" => Some("DENIED_IN_SANDBOX"),
             "GetJob" | "DeleteJob" => Some("JOB_NOT_FOUND"),
+            "SignIn" => Some("UNAUTHENTICATED"),
             "GetBuild" | "ReadBuildLog" | "CancelBuild" => Some("BUILD_NOT_FOUND"),
             "StartBuild" => Some("NO_CAPACITY"),
             // The snapshot was taken from another volume.
@@ -233,8 +235,11 @@ async fn viewers_see_no_environment_value_and_change_nothing() {
             }
             let reply = call(&raw, &method, &requests, head).await;
             let reads = matches!(effect, Effect::Reads | Effect::ShowsEnvs);
-            let expected =
-                if name == "GetBuild" { Some("BUILD_NOT_FOUND") } else { DENIED.filter(|_| !reads) };
+            let expected = match name {
+                "GetBuild" => Some("BUILD_NOT_FOUND"),
+                "SignIn" => Some("UNAUTHENTICATED"),
+                _ => DENIED.filter(|_| !reads),
+            };
             assert_eq!(reply.reason(), expected, "{name}: {reply:?}");
             assert!(!reply.text().contains("victim-value"), "{name}: {reply:?}");
             assert_eq!(

@@ -33,8 +33,10 @@ pub fn valid(prefix: &str) -> Vec<(&'static str, Effect, Vec<Value>)> {
     vec![
         ("GetTrust", Reads, one(json!({}))),
         ("WhoAmI", Reads, one(json!({}))),
+        ("ListProviders", Reads, one(json!({}))),
+        ("SignIn", Reads, one(json!({"jwt": "x"}))),
         ("GetStatus", Reads, one(json!({}))),
-        ("GetUsage", Reads, one(json!({}))),
+        ("GetUsage", Reads, one(json!({"by_owner": true}))),
         ("ListNamespaces", Reads, one(json!({}))),
         ("GetQuota", Reads, one(json!({}))),
         ("GetSandbox", ShowsEnvs, one(json!({"ref": job}))),
@@ -173,6 +175,7 @@ pub fn ssh_key(name: &str) -> String {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Named {
     Namespace,
+    Owner,
     SandboxId,
     JobId,
     Sandbox,
@@ -200,7 +203,10 @@ const PROGRAM: [&str; 7] = ["image", "command", "args", "working_dir", "path", "
 /// Panics for a text field that is not listed, so that a new one cannot escape the test.
 fn named_by(field: &FieldDescriptor) -> Option<Named> {
     Some(match (field.parent_message().name(), field.name()) {
+        // A sign-in depends only on its JWT.
+        ("SignInRequest", _) => return None,
         (_, "namespace") => Named::Namespace,
+        ("ListSandboxesRequest", "owner") => Named::Owner,
         (_, "sandbox_id") => Named::SandboxId,
         (_, "job_id") => Named::JobId,
         ("SandboxRef" | "CreateSandboxRequest" | "ForkSandboxRequest" | "EventFilter", "name") => {
@@ -331,6 +337,13 @@ pub fn slots(message: &MessageDescriptor) -> Vec<Slot> {
 }
 
 impl Slot {
+    /// Whether it has the name or the id of something that its request creates.
+    pub fn is_new_name(&self) -> bool {
+        let field = self.path.last().unwrap();
+        let creates = ["Create", "Fork"].iter().any(|verb| field.parent_message().name().starts_with(verb));
+        matches!(self.named, Named::RequestId | Named::StreamClient) || (creates && field.name() == "name")
+    }
+
     /// Sets the field in the one of `messages` that can have it.
     pub fn set(&self, messages: &mut [Value], text: &str) {
         let fits = |message: &&mut Value| {

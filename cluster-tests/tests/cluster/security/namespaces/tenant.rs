@@ -7,7 +7,7 @@ use cluster_tests::{
 };
 use prost::Message;
 use prost_reflect::DynamicMessage;
-use sandkeeper_client::v1;
+use sandkeeper_client::{Client, v1};
 use uuid::Uuid;
 
 use super::dynamic::POOL;
@@ -46,8 +46,32 @@ pub struct Tenant {
 }
 
 impl Tenant {
+    /// With a template, an image and a secret, which belong to the whole namespace.
     pub async fn create(cluster: &Cluster, namespace: &'static str) -> Self {
-        let (client, name) = (cluster.client(), |name: &str| format!("{namespace}-{name}"));
+        let client = cluster.client();
+        let name = |name: &str| format!("{namespace}-{name}");
+        let spec = v1::CreateSandboxRequest {
+            image: name("image"),
+            envs: [("A".into(), name("value"))].into(),
+            ..Default::default()
+        };
+        let base = Some(v1::TemplateRef { namespace: namespace.into(), name: name("base") });
+        let template = v1::CreateTemplateRequest { r#ref: base, spec: Some(spec), ..Default::default() };
+        Box::pin(client.create_template(template)).await.unwrap();
+
+        let (content, app) =
+            (image(namespace), v1::ImageRef { namespace: namespace.into(), name: name("app") });
+        Box::pin(content.upload(&client, namespace)).await.unwrap();
+        let put = v1::PutImageRequest { r#ref: Some(app), digest: content.digest(), ..Default::default() };
+        client.put_image(put).await.unwrap();
+
+        add_secret(cluster, namespace).await;
+        Box::pin(Self::owned_by(&client, cluster, namespace)).await
+    }
+
+    /// With only the things that have an owner.
+    pub async fn owned_by(client: &Client, cluster: &Cluster, namespace: &'static str) -> Self {
+        let name = |name: &str| format!("{namespace}-{name}");
         let marked = |short: &str| v1::CreateSandboxRequest {
             namespace: namespace.into(),
             name: name(short),
@@ -93,21 +117,6 @@ impl Tenant {
         let snapshot = v1::CreateVolumeSnapshotRequest { volume, name: name("snap"), ..Default::default() };
         client.create_volume_snapshot(snapshot).await.unwrap();
 
-        let spec = v1::CreateSandboxRequest {
-            image: name("image"),
-            envs: [("A".into(), name("value"))].into(),
-            ..Default::default()
-        };
-        let base = Some(v1::TemplateRef { namespace: namespace.into(), name: name("base") });
-        let template = v1::CreateTemplateRequest { r#ref: base, spec: Some(spec), ..Default::default() };
-        Box::pin(client.create_template(template)).await.unwrap();
-
-        let (content, app) =
-            (image(namespace), v1::ImageRef { namespace: namespace.into(), name: name("app") });
-        Box::pin(content.upload(&client, namespace)).await.unwrap();
-        let put = v1::PutImageRequest { r#ref: Some(app), digest: content.digest(), ..Default::default() };
-        client.put_image(put).await.unwrap();
-
         let mut stream = client.create_stream(namespace);
         stream
             .send(v1::CreateSandboxRequest { request_id: String::new(), ..marked("streamed") })
@@ -134,7 +143,6 @@ impl Tenant {
         let public_key = ssh_key(namespace);
         let key = v1::AddSshKeyRequest { namespace: namespace.into(), public_key, ..Default::default() };
         let ssh_key_id = client.add_ssh_key(key).await.unwrap().key.unwrap().id;
-        add_secret(cluster, namespace).await;
         Self { namespace, sandbox_ids: sandbox_ids.try_into().unwrap(), stream_client, job_id, ssh_key_id }
     }
 
@@ -202,6 +210,7 @@ impl Tenant {
         let values = |prefix: &str, short: &str, id: &str, stream_client: &str| {
             Values::from([
                 (Named::Namespace, prefix.to_owned()),
+                (Named::Owner, format!("token:{prefix}-owner")),
                 (Named::SandboxId, id.to_owned()),
                 (Named::JobId, if prefix == namespace { &self.job_id } else { stream_client }.to_owned()),
                 (Named::Sandbox, format!("{prefix}-{short}")),

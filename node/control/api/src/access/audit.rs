@@ -9,8 +9,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use axum::http::HeaderMap;
 use parking_lot::Mutex;
-use sandkeeper_proto::Reason;
-use sandkeeper_statemachine::Principal;
+use sandkeeper_proto::{Reason, v1};
+use sandkeeper_statemachine::{Principal, SandboxId};
 use sandkeeper_telemetry::audit::{Outcome, log};
 use tonic::{Code, Status};
 use tonic_types::StatusExt;
@@ -33,6 +33,15 @@ tokio::task_local! {
 /// Adds to the subject of the call that this task serves, if there is one.
 pub(crate) fn note(change: impl FnOnce(&mut Subject)) {
     let _ = CURRENT.try_with(|audit| change(&mut audit.subject.lock()));
+}
+
+/// Logs a sandbox that the current call has created among many.
+pub(crate) fn log_create(sandbox: &v1::Sandbox) {
+    let _ = CURRENT.try_with(|audit| {
+        if matches!(audit.caller, Caller::Client(_)) {
+            audit.write_lines(&Subject::for_create(sandbox), Outcome::Allowed, None);
+        }
+    });
 }
 
 /// Logs an error inside a stream of the current call, if it is a refusal.
@@ -98,7 +107,7 @@ pub(crate) fn in_current_call<T>(work: impl Future<Output = T>) -> impl Future<O
 /// What the audit log knows about a call.
 pub(super) struct Audit {
     pub caller: Caller,
-    /// The name of the token from which a gateway has derived the caller's access.
+    /// The token from which a gateway has derived the caller's access.
     pub issuer: Option<String>,
     method: &'static str,
     interface: &'static str,
@@ -132,12 +141,22 @@ impl Audit {
     pub(super) fn admitted(mut self) -> Arc<Self> {
         // A forwarded call is logged by the node that its caller has reached. Nodes of an open cluster may have no
         // certificate, so only the mark identifies them.
+        let subject = self.subject.get_mut();
+        if subject.is_change() && !matches!(self.caller, Caller::Client(_)) {
+            *subject = Subject::default();
+        }
         *self.is_due.get_mut() = match self.caller {
             Caller::Client(_) => true,
-            Caller::Anonymous => !self.is_marked_forwarded,
+            // Anybody can set that mark, and no node forwards a sign-in.
+            Caller::Anonymous => !self.is_marked_forwarded || self.method == "SignIn",
             Caller::Agent(_) | Caller::Node(_) => false,
         };
         Arc::new(self)
+    }
+
+    /// The sandbox that the call's handler has found.
+    pub(super) fn found_sandbox(&self) -> Option<SandboxId> {
+        self.subject.lock().found_sandbox().cloned()
     }
 
     /// Makes this the current call while `handler` runs.
@@ -166,9 +185,12 @@ impl Audit {
         let subject = self.subject.lock();
         let was_due = self.is_due.swap(false, Ordering::Relaxed);
         let is_due = was_due && subject.action.is_some();
-        if !is_due && outcome != Outcome::Refused {
-            return;
+        if is_due || outcome == Outcome::Refused {
+            self.write_lines(&subject, outcome, error);
         }
+    }
+
+    fn write_lines(&self, subject: &Subject, outcome: Outcome, error: Option<&Status>) {
         let (client, credential) = match &self.caller {
             Caller::Anonymous => (None, None),
             Caller::Client(client) => {
@@ -177,7 +199,7 @@ impl Audit {
             machine => (None, Some(machine.to_string())),
         };
         let (principal, via) = match &self.issuer {
-            Some(name) => (Some(format!("token {name}")), credential),
+            Some(token) => (Some(token.clone()), credential),
             None => (credential, None),
         };
         let write_line = |path| {

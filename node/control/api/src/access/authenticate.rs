@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use sandkeeper_pki::{CertificateInfo, Kind};
 use sandkeeper_statemachine::{
-    Credential, Grants, Principal, Rejection, Role, State, Timestamp, Token, TokenState,
+    Credential, Grants, Owner, PEOPLE_SINCE, Principal, Rejection, Role, State, Timestamp, Token, TokenState,
 };
 use sandkeeper_system::unix_time;
 
@@ -102,6 +102,8 @@ fn certified(
         credential: Credential::Certificate { identity: path.into(), enrolled },
         role,
         grants: if role == Role::Admin { Grants::ALL } else { Grants::default() },
+        subject: None,
+        acts_for: None,
         on_behalf_of: None,
     };
     acting(principal, presented, state)
@@ -127,8 +129,26 @@ fn acting(mut principal: Principal, presented: &Presented, state: &State) -> Res
             principal.grants.devices =
                 own.devices.filter(|()| state.token_with_id(id).is_some_and(has_grant));
         }
+        principal.acts_for = admitted_owner(presented, state)?;
     }
     Ok(Caller::Client(Arc::new(principal)))
+}
+
+/// The owner of the token or the SSH key that a gateway has admitted.
+fn admitted_owner(presented: &Presented, state: &State) -> Result<Option<Owner>, Rejection> {
+    // An older leader could not read the principal.
+    if state.cluster_version() < PEOPLE_SINCE {
+        return Ok(None);
+    }
+    match (presented.acting_token, presented.acting_ssh_key) {
+        // The caller rejects a token that has ended.
+        (Some(id), _) => Ok(state.token_with_id(id).map(Token::owner)),
+        (None, Some(id)) => match state.ssh_key(id) {
+            Some(key) => Ok(Some(key.boxes_owner())),
+            None => Err(unauthenticated("the SSH key of this connection was removed")),
+        },
+        (None, None) => Ok(None),
+    }
 }
 
 fn unauthenticated(why: &str) -> Rejection {

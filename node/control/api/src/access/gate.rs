@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 use sandkeeper_control_consensus::raft::RaftNode;
 use sandkeeper_control_consensus::wall_clock::wall;
 use sandkeeper_control_metrics::{Metrics, OneLabel};
-use sandkeeper_statemachine::{Credential, Rejection, Role};
+use sandkeeper_statemachine::{Credential, Reach, Rejection, Role, SandboxId, Token};
 use tokio::time::Instant;
 use tonic::{Code, Status};
 
@@ -16,6 +16,7 @@ use super::authenticate::authenticate;
 use super::caller::Caller;
 use super::policy::Rule;
 use super::presented::Presented;
+use super::uses::Uses;
 
 /// How long a node trusts its state after a quorum has confirmed it. With the interval at which open calls are checked,
 /// this ends the calls of a revoked credential within 5 s, also on a node that is cut off.
@@ -33,6 +34,8 @@ pub(crate) enum Denial {
     Stale,
     /// [`Self::Stale`] for an `exec` that was admitted, and may have started its command.
     StaleExec,
+    /// The namespace of a watch has become private, so the watch needs another filter.
+    Narrowed,
     /// The node is outside the cluster, for this reason.
     Outside(&'static str),
 }
@@ -47,6 +50,7 @@ struct Inner {
     /// This node has applied everything that was committed before this time.
     confirmed: Mutex<Option<Instant>>,
     denials: Mutex<DenialCount>,
+    uses: Uses,
 }
 
 /// The denials of the current second.
@@ -61,6 +65,7 @@ impl Gate {
             raft,
             metrics,
             confirmed: Mutex::default(),
+            uses: Uses::default(),
             denials: Mutex::new(DenialCount { since: Instant::now(), count: 0 }),
         }))
     }
@@ -83,7 +88,9 @@ impl Gate {
     /// Authenticates a new call. Before it rejects a token it catches up, because the token may have just been
     /// created.
     pub(super) async fn admit(&self, presented: &Presented, rule: Rule) -> Result<Caller, Denial> {
-        let names_token = presented.token.is_some() || presented.acting_token.is_some();
+        let names_token = presented.token.is_some()
+            || presented.acting_token.is_some()
+            || presented.acting_ssh_key.is_some();
         match self.check(presented, rule) {
             Err(Denial::Rejected(Rejection::Unauthenticated(_))) if names_token => {}
             Err(Denial::Stale) => {}
@@ -116,11 +123,53 @@ impl Gate {
         Ok(caller)
     }
 
-    /// The name of the token that an authenticated gateway acts for. Anybody may send a token's ID, but only a gateway
-    /// may send a namespace with it.
+    /// The token that an authenticated gateway acts for, as the audit log names it. Anybody may send a token's ID, but only
+    /// a gateway may send a namespace with it.
     pub(super) fn issuer(&self, presented: &Presented) -> Option<String> {
         let id = presented.acting_token.filter(|_| presented.acting_namespace.is_some())?;
-        self.0.raft.replica().look(|view| Some(view.state.token_with_id(id)?.spec.name.to_string()))
+        self.0.raft.replica().look(|view| {
+            let token = view.state.token_with_id(id)?;
+            Some(
+                token.subject().map_or_else(
+                    || format!("token {}", token.spec.name),
+                    |subject| format!("login {subject}"),
+                ),
+            )
+        })
+    }
+
+    /// Notes that an authenticated call uses its tokens.
+    pub(super) fn note_use(&self, presented: &Presented) {
+        let Some(proof) = presented.token else { return };
+        self.0.raft.replica().look(|view| {
+            let now = view.state.now(wall());
+            let own = view.state.reauthenticate(&proof, now).ok().map(Token::id);
+            let issuer = presented.acting_token.filter(|_| presented.acting_namespace.is_some());
+            own.into_iter().chain(issuer).for_each(|id| self.0.uses.note(&view.state, id, now));
+        });
+    }
+
+    /// The uses of tokens that the state does not record yet.
+    pub(crate) fn uses(&self) -> &Uses {
+        &self.0.uses
+    }
+
+    /// Whose resources a caller reaches now.
+    pub(super) fn reach(&self, caller: &Caller) -> Reach {
+        match caller {
+            Caller::Client(principal) if principal.role == Role::User => {
+                self.0.raft.replica().look(|view| view.state.reach_of(principal))
+            }
+            _ => Reach::default(),
+        }
+    }
+
+    /// Whether a sandbox exists, and is beyond this reach.
+    pub(super) fn is_beyond(&self, reach: &Reach, id: &SandboxId) -> bool {
+        self.0
+            .raft
+            .replica()
+            .look(|view| view.state.sandbox(id).is_some_and(|found| !reach.includes(found.owner())))
     }
 
     /// Counts and logs the status of a call, if it is a denial.

@@ -12,6 +12,7 @@ use futures::future::BoxFuture;
 use futures::task::AtomicWaker;
 use http_body::{Body as HttpBody, Frame};
 use parking_lot::Mutex;
+use sandkeeper_statemachine::{Reach, Rejection};
 use sandkeeper_transport::ConnectionInfo;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep};
@@ -84,6 +85,9 @@ where
                 Err(status) => return Ok(status.into_http()),
             };
             parts.extensions.insert(call.caller.clone());
+            if call.reach.limit().is_some() {
+                parts.extensions.insert(call.reach.clone());
+            }
             let streams = call.rule.streams();
             if streams {
                 call.layer.open.add(&call);
@@ -113,6 +117,8 @@ struct OpenCall {
     rule: Rule,
     presented: Presented,
     caller: Caller,
+    /// Whose resources the caller reached when the call began.
+    reach: Reach,
     audit: Arc<Audit>,
     remote: Option<SocketAddr>,
     began: Instant,
@@ -146,6 +152,7 @@ impl OpenCall {
             // These are set before the role is checked, so that the line of a refusal names the caller.
             audit.caller = caller.clone();
             audit.issuer = layer.gate.issuer(&presented);
+            layer.gate.note_use(&presented);
             rule.check(&caller).map_err(Denial::Rejected)?;
             Ok((presented, caller))
         };
@@ -156,6 +163,7 @@ impl OpenCall {
             status
         })?;
         Ok(Self {
+            reach: layer.gate.reach(&caller),
             layer,
             rule,
             presented: Presented { is_open: true, ..presented },
@@ -185,7 +193,7 @@ impl OpenCall {
                 Status::unavailable("a call without credentials lasts at most one minute; call again")
             })?
         } else {
-            match gate.check(&self.presented, self.rule).err()? {
+            match gate.check(&self.presented, self.rule).err().or_else(|| self.loss_of_reach())? {
                 Denial::Stale if self.rule.is_at_most_once() => status(&Denial::StaleExec),
                 denial => status(&denial),
             }
@@ -195,6 +203,20 @@ impl OpenCall {
             self.record(&status);
         }
         Some(status)
+    }
+
+    /// The denial of a call whose sandbox was transferred, or whose namespace has become private.
+    fn loss_of_reach(&self) -> Option<Denial> {
+        let gate = &self.layer.gate;
+        let reach = gate.reach(&self.caller);
+        reach.limit()?;
+        if self.rule.is_watch() {
+            return self.reach.limit().is_none().then_some(Denial::Narrowed);
+        }
+        let id = self.audit.found_sandbox().filter(|id| gate.is_beyond(&reach, id))?;
+        Some(Denial::Rejected(Rejection::PermissionDenied(format!(
+            "sandbox {id} is now private to its owner"
+        ))))
     }
 
     fn guard(self: &Arc<Self>, body: Body, side: Side) -> Body {

@@ -58,6 +58,10 @@ impl Rule {
         self.streams
     }
 
+    pub(super) fn is_watch(self) -> bool {
+        self.path.ends_with("/WatchEvents")
+    }
+
     pub(super) fn is_at_most_once(self) -> bool {
         self.declared.at_most_once
     }

@@ -6,7 +6,7 @@ use axum::http::HeaderMap;
 use axum::http::header::AUTHORIZATION;
 use sandkeeper_pki::CertificateInfo;
 use sandkeeper_redaction::{E2B_KEY_PREFIX, from_e2b_key};
-use sandkeeper_statemachine::{Grants, Label, Rejection, TokenId, TokenProof};
+use sandkeeper_statemachine::{Grants, Label, Rejection, SshKeyId, TokenId, TokenProof};
 use sandkeeper_transport::ConnectionInfo;
 use sandkeeper_vocabulary::tokens;
 
@@ -20,6 +20,8 @@ pub const ACTING_NAMESPACE_KEY: &str = "sandkeeper-acting-namespace";
 const ACTING_GRANTS_KEY: &str = "sandkeeper-acting-grants";
 /// The metadata key with which a gateway names the token that its call ends with.
 const ACTING_TOKEN_KEY: &str = "sandkeeper-acting-token";
+/// The metadata key with which a gateway that acts in a namespace names the SSH key that it has admitted.
+const ACTING_SSH_KEY_KEY: &str = "sandkeeper-acting-ssh-key";
 /// The metadata key with which a gateway vouches that a call continues a request that it admitted earlier.
 const CONTINUED_BY_KEY: &str = "sandkeeper-continued-by";
 /// The metadata key that marks a call from another node.
@@ -37,6 +39,7 @@ pub(super) struct Presented {
     /// Set only together with `acting_namespace`.
     pub acting_grants: Option<Grants>,
     pub acting_token: Option<TokenId>,
+    pub acting_ssh_key: Option<SshKeyId>,
     pub actor: Option<String>,
     /// The credentials of whoever claims that the call continues an earlier request.
     pub continued_by: Option<Box<Presented>>,
@@ -57,6 +60,10 @@ impl Presented {
             let id = value.to_str().ok().and_then(|text| text.parse().ok());
             id.ok_or_else(|| Rejection::invalid(ACTING_TOKEN_KEY, "must be the token_id that WhoAmI returns"))
         });
+        let acting_ssh_key = headers.get(ACTING_SSH_KEY_KEY).map(|value| {
+            let id = value.to_str().ok().and_then(|text| text.parse().ok());
+            id.ok_or_else(|| Rejection::invalid(ACTING_SSH_KEY_KEY, "must be the id of an SSH key"))
+        });
         let certificate = connection.and_then(|connection| connection.certificate.clone());
         let continued_by = headers.get(CONTINUED_BY_KEY).map(|value| {
             Box::new(Self {
@@ -74,6 +81,7 @@ impl Presented {
             acting_namespace: acting_namespace.transpose()?,
             acting_grants: acting_grants.transpose()?,
             acting_token: acting_token.transpose()?,
+            acting_ssh_key: acting_ssh_key.transpose()?,
             actor: headers
                 .get(ACTOR_KEY)
                 .map(|value| actor_name(value.as_bytes()).map(str::to_owned))

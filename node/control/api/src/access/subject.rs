@@ -6,8 +6,10 @@ use sandkeeper_proto::v1::exec_task::Task;
 use sandkeeper_proto::v1::file_operation::Operation;
 use sandkeeper_proto::v1::process_ref::Process;
 use sandkeeper_proto::v1::{self, SessionKind};
-use sandkeeper_statemachine::{Label, SandboxId, SandboxName};
+use sandkeeper_statemachine::{Label, SandboxId, SandboxName, SandboxRef};
 use sandkeeper_telemetry::audit::Line;
+
+use super::actions::{CREATE, Logged, logged};
 
 /// The most files of a write beside its first.
 pub(crate) const MAX_FURTHER_PATHS: usize = 255;
@@ -17,8 +19,10 @@ pub(crate) const MAX_FURTHER_PATHS: usize = 255;
 pub(crate) struct Subject {
     /// `None`: only a refusal is logged.
     pub(super) action: Option<&'static str>,
-    /// Whether the call named another namespace's sandbox, which its caller is told does not exist.
+    /// Whether the call named another namespace's or owner's sandbox, which its caller is told does not exist.
     pub is_hidden: bool,
+    is_change: bool,
+    is_found: bool,
     namespace: Option<Label>,
     name: Option<Label>,
     id: Option<SandboxId>,
@@ -30,22 +34,45 @@ pub(crate) struct Subject {
 impl Subject {
     /// The subject of an RPC. One that runs a task gets its action from [`Self::task`].
     pub(super) fn for_method(method: &str) -> Self {
-        let action = match method {
-            "SubmitJob" => "job",
-            "StartBuild" => "build",
-            "StreamLogs" => "logs",
-            "GetActivity" => "activity",
-            "DeleteActivity" => "activity.delete",
-            "UploadBlob" => "blob.upload",
-            "DownloadBlob" => "blob.download",
-            "PutImage" => "image.put",
-            "Backup" => "backup",
-            "AddMember" => "member.add",
-            "RemoveMember" => "member.remove",
-            "TransferLeadership" => "leader.transfer",
-            _ => return Self::default(),
-        };
-        Self { action: Some(action), ..Self::default() }
+        match logged(method) {
+            Some(Logged::Always(action)) => Self { action: Some(action), ..Self::default() },
+            Some(Logged::Change(action)) => Self { action: Some(action), is_change: true, ..Self::default() },
+            Some(Logged::ByHandler | Logged::Never) | None => Self::default(),
+        }
+    }
+
+    /// The subject of one create in a batch or a stream.
+    pub(super) fn for_create(sandbox: &v1::Sandbox) -> Self {
+        Self {
+            action: Some(CREATE),
+            is_change: true,
+            namespace: sandbox.namespace.parse().ok(),
+            name: sandbox.name.parse().ok(),
+            id: sandbox.sandbox_id.parse().ok(),
+            ..Self::default()
+        }
+    }
+
+    /// Whether it is logged only for callers with credentials, and takes its details from its command.
+    pub(crate) fn is_change(&self) -> bool {
+        self.is_change
+    }
+
+    /// The sandbox that the call has found.
+    pub(super) fn found_sandbox(&self) -> Option<&SandboxId> {
+        self.id.as_ref().filter(|_| self.is_found && !self.is_hidden)
+    }
+
+    /// Sets a sandbox as a command names it, unless it was found already.
+    pub(crate) fn target(&mut self, target: &SandboxRef) {
+        match target {
+            _ if self.is_found => {}
+            SandboxRef::Id { id, .. } => self.id = Some(id.clone()),
+            SandboxRef::Name(name) => {
+                self.namespace = Some(name.namespace.clone());
+                self.name = Some(name.name.clone());
+            }
+        }
     }
 
     /// Sets the namespace, if the text is a valid one.
@@ -58,12 +85,18 @@ impl Subject {
         self.namespace = Some(name.namespace.clone());
         self.name = Some(name.name.clone());
         self.id = Some(id.clone());
+        self.is_found = true;
     }
 
-    /// Sets a blob, an image or a build.
+    /// Sets something of a namespace that is no sandbox.
     pub(crate) fn object(&mut self, namespace: &Label, name: impl Display) {
         self.namespace = Some(namespace.clone());
         self.detail("object", name);
+    }
+
+    /// Sets the sign-in of a verified JWT.
+    pub(crate) fn sign_in(&mut self) {
+        self.action = Some("sign-in");
     }
 
     /// Sets a control node, as the request names it.
@@ -179,7 +212,8 @@ impl Subject {
         action
     }
 
-    fn detail(&mut self, key: &'static str, value: impl Display) {
+    /// Sets a further field.
+    pub(crate) fn detail(&mut self, key: &'static str, value: impl Display) {
         self.details.retain(|(earlier, _)| *earlier != key);
         self.details.push((key, value.to_string()));
     }

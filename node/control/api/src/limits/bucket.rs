@@ -8,7 +8,7 @@ use tokio::time::Instant;
 /// A full bucket holds the tokens of this long.
 const BURST: Duration = Duration::from_secs(1);
 
-pub(super) struct Bucket {
+pub(crate) struct Bucket {
     /// The time to earn one token. Zero is unlimited.
     interval: Duration,
     /// When the bucket will be full again.
@@ -17,7 +17,7 @@ pub(super) struct Bucket {
 
 impl Bucket {
     /// A full bucket that earns `per_second` tokens. 0 is unlimited.
-    pub(super) fn new(per_second: u32) -> Self {
+    pub(crate) fn new(per_second: u32) -> Self {
         let interval = Duration::from_secs(1).checked_div(per_second).unwrap_or_default();
         Self { interval, full_at: Mutex::new(Instant::now()) }
     }
@@ -26,7 +26,7 @@ impl Bucket {
     ///
     /// # Errors
     /// The time until it has one.
-    pub(super) fn take(&self, tokens: u32) -> Result<(), Duration> {
+    pub(crate) fn take(&self, tokens: u32) -> Result<(), Duration> {
         let now = Instant::now();
         let mut full_at = self.full_at.lock();
         let wait = (*full_at + self.interval).saturating_duration_since(now + BURST);
@@ -37,7 +37,7 @@ impl Bucket {
         Ok(())
     }
 
-    pub(super) fn is_full(&self) -> bool {
+    pub(crate) fn is_full(&self) -> bool {
         *self.full_at.lock() <= Instant::now()
     }
 }

@@ -5,7 +5,7 @@
 //! have one share of the node's calls, connections and request buffers.
 
 mod allowance;
-mod bucket;
+pub(crate) mod bucket;
 mod table;
 #[cfg(test)]
 mod tests;

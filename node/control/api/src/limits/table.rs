@@ -8,7 +8,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use sandkeeper_control_metrics::Metrics;
 use sandkeeper_control_settings::{Reloadable, UserLimits};
-use sandkeeper_statemachine::{Credential, Label, Principal, Role};
+use sandkeeper_statemachine::{Credential, Label, Owner, Principal, Role};
 use tokio::time::Instant;
 
 use super::allowance::Allowance;
@@ -62,7 +62,8 @@ impl Table {
             credential: discriminant(&principal.credential),
             role: principal.role,
             namespace: principal.namespace.clone(),
-            name: principal.name.to_string(),
+            // Further logins give a subject no further allowance.
+            name: principal.subject.as_ref().map_or(&*principal.name, Owner::id).to_owned(),
         };
         let mut entries = self.entries.lock();
         let limits = self.limits.get();

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use sandkeeper_statemachine::Actor;
+use sandkeeper_statemachine::{Actor, Reach};
 use sandkeeper_transport::ConnectionInfo;
 use tokio::time::Instant;
 use tonic::Request;
@@ -37,6 +37,8 @@ pub(crate) struct Call {
     pub deadline: Instant,
     /// The caller.
     pub actor: Actor,
+    /// Whose resources the caller reaches.
+    pub reach: Reach,
     /// Whether another node forwarded it, so that it must not be forwarded again.
     pub forwarded: bool,
     /// Whether it was forwarded for a caller who may not use the operators' reserve.
@@ -70,7 +72,8 @@ impl Call {
             let peer = remote.or(request.remote_addr()).map(|address| address.ip().to_string());
             actor(request.metadata(), peer.as_deref())?
         };
-        Ok(Self { deadline, actor, forwarded, forwarded_for_user })
+        let reach = request.extensions().get().cloned().unwrap_or_default();
+        Ok(Self { deadline, actor, reach, forwarded, forwarded_for_user })
     }
 }
 

@@ -1,8 +1,8 @@
 //! Names commands for the label `kind` of the metrics.
 
 use sandkeeper_statemachine::{
-    AccessCommand, CatalogAction, Command, EgressCommand, JobCommand, SshCommand, TemplateAction,
-    VolumeCommand,
+    AccessCommand, CatalogAction, Command, EgressCommand, JobCommand, PeopleCommand, SshCommand,
+    TemplateAction, VolumeCommand,
 };
 
 pub(super) fn kind_of(command: &Command) -> &'static str {
@@ -78,6 +78,15 @@ pub(super) fn kind_of(command: &Command) -> &'static str {
             AccessCommand::Ssh(SshCommand::Remove { .. }) => "remove_ssh_key",
             AccessCommand::Ssh(SshCommand::SignUp { .. }) => "sign_up_ssh_key",
             AccessCommand::Ssh(SshCommand::SetHostKey { .. }) => "set_ssh_host_key",
+            AccessCommand::People(PeopleCommand::AddIssuer(_) | PeopleCommand::UpdateIssuer(_)) => {
+                "set_issuer"
+            }
+            AccessCommand::People(PeopleCommand::DeleteIssuer(_)) => "delete_issuer",
+            AccessCommand::People(PeopleCommand::SignIn(_)) => "sign_in",
+            AccessCommand::People(PeopleCommand::Offboard { .. }) => "offboard_owner",
+            AccessCommand::People(PeopleCommand::Unblock(_)) => "unblock_owner",
+            AccessCommand::People(PeopleCommand::Transfer { .. }) => "transfer_ownership",
+            AccessCommand::People(PeopleCommand::SetPrivate { .. }) => "set_namespace_privacy",
             AccessCommand::Protect(_) => "set_protection",
             AccessCommand::Reencrypt(_) => "reencrypt_secrets",
             AccessCommand::Egress(EgressCommand::RotateAuthority(_)) => "rotate_egress_authority",

@@ -21,11 +21,12 @@ const DEFAULT_LISTED: u32 = 100;
 const MAX_LISTED: u32 = 500;
 const CALLBACKS_PER_PAGE: usize = 256;
 
-/// Finds a job. The id of another namespace's job gives the error of an id that never existed.
+/// Finds a job. The id of another namespace's or owner's job gives the error of an id that never existed.
 fn find<'a>(state: &'a State, id: &SandboxId, call: &Call) -> Result<&'a Job, Status> {
     let scope = call.scope();
     let is_visible = |job: &&Job| {
-        let is_hidden = scope.namespace().is_some_and(|own| *own != job.name.namespace);
+        let is_hidden = scope.namespace().is_some_and(|own| *own != job.name.namespace)
+            || !call.reach.includes(job.owner.as_ref());
         audit::note(|subject| {
             subject.sandbox(id, &job.name);
             subject.is_hidden = is_hidden;
@@ -119,11 +120,14 @@ impl JobService for Api {
             // No group has the unfinished jobs of a tag, so all unfinished jobs are read.
             let checks_tag = wire.unfinished && !wire.tag.is_empty();
             let has_tag = |job: &Job| job.note.as_ref().is_some_and(|note| note.tag == wire.tag);
+            let is_wanted =
+                |job: &Job| call.reach.includes(job.owner.as_ref()) && (!checks_tag || has_tag(job));
+            let checks_each = checks_tag || call.reach.limit().is_some();
             let ids = || {
                 let all = state.newest_jobs(namespace, &group);
-                all.filter(|id| !checks_tag || state.job(id).is_some_and(has_tag))
+                all.filter(|id| !checks_each || state.job(id).is_some_and(is_wanted))
             };
-            let total = if checks_tag { ids().count() as u64 } else { state.count_jobs(namespace, &group) };
+            let total = if checks_each { ids().count() as u64 } else { state.count_jobs(namespace, &group) };
             let page = ids().skip(wire.offset as usize).take(limit as usize).filter_map(|id| state.job(id));
             let jobs = page.map(|job| convert::listed(job, &state)).collect();
             v1::ListJobsResponse { header, jobs, total }

@@ -5,7 +5,7 @@
 //! | `convert` | wire types to core types and back: the only place where both are known |
 //! | `status`, `call`, `oversized` | errors as gRPC statuses; deadlines and actors |
 //! | `submit` | decoding and submitting a command, in the ways that several services share |
-//! | `command_kind` | the names of commands in metrics |
+//! | `command_kind`, `audited` | the names of commands in metrics; their details in the audit log |
 //! | `scope`, `seal` | confining a caller to its namespace; encrypting a request's secrets |
 //! | `sandbox`, `template`, `job`, `volume`, `event`, `fleet`, `cluster` | the service of that name |
 //! | `catalog` | blobs, cluster images and builds |
@@ -13,6 +13,7 @@
 //! | `runner` | the leader's reconciler for jobs and builds |
 //! | `task` | logs, commands, processes, files and ports: the calls that are relayed to a sandbox's agent |
 //! | `access` | tokens, quotas, certificates and SSH keys |
+//! | `people` | issuers, sign-ins and owners |
 //! | `egress` | named secrets, egress policies and logs, and waiting until agents enforce them |
 //! | `multiplex` | many writes in one stream, each served as a plain call |
 //! | `serve` | the server, its limits, health and reflection |
@@ -21,6 +22,7 @@
 //! shutdown. No request blocks the node: slow clients are disconnected, and long work is split into steps.
 
 mod access;
+mod audited;
 mod call;
 mod catalog;
 mod cluster;
@@ -33,6 +35,7 @@ mod job;
 mod multiplex;
 mod namespace;
 mod oversized;
+mod people;
 mod relay;
 mod runner;
 mod sandbox;
@@ -117,6 +120,7 @@ struct Inner {
     /// Owns the tasks of streams.
     tasks: TaskTracker,
     absent_agents: task::detour::AbsentAgents,
+    sign_ins: people::SignIns,
 }
 
 /// The dependencies of the services.
@@ -182,6 +186,7 @@ impl Api {
     pub fn new(parts: Parts) -> Self {
         let inner = Inner {
             absent_agents: task::detour::AbsentAgents::default(),
+            sign_ins: people::SignIns::default(),
             gate: Gate::new(parts.raft.clone(), Arc::clone(&parts.metrics)),
             parts,
             started: Instant::now(),
@@ -256,14 +261,16 @@ impl Api {
     /// another node may succeed where this one cannot. The cap also keeps retries within the request id's
     /// retention, so none is applied twice.
     async fn submit(&self, request: impl Into<Arc<Request>>, deadline: Instant) -> Result<Outcome, Status> {
-        let request = request.into();
+        let request: Arc<Request> = request.into();
         let id = request.id.as_ref().map(|caller| caller.id.clone());
         let deadline = deadline.min(Instant::now() + DEFAULT_DEADLINE);
         let kind = kind_of(&request.command);
         let scope = Scope::for_actor(&request.actor);
         let began = Instant::now();
-        let outcome = self.parts().commands.submit(request, deadline).await;
+        audited::note_command(&request.command);
+        let outcome = self.parts().commands.submit(Arc::clone(&request), deadline).await;
         if let Ok(outcome) = &outcome {
+            audited::note_outcome(&request.command, outcome);
             sandkeeper_control_leader::traces::set_outcome(&Span::current(), outcome);
         }
         let result = outcome.as_ref().map_or_else(status::result_of, |_| "OK");

@@ -42,7 +42,7 @@ impl NamespaceService for Api {
             );
             return Err(rejected(Rejection::FailedPrecondition(why)));
         }
-        let page = read.scan(move |state| convert::usage(state, &wire, now)).await?;
+        let page = read.scan(move |state| convert::usage(state, &wire, &call.reach, now)).await?;
         Ok(Response::new(v1::GetUsageResponse { header: Some(self.header(&read)), ..page }))
     }
 }

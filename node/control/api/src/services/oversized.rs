@@ -4,6 +4,7 @@
 //! revision is unavailable.
 
 use axum::http::Response;
+use sandkeeper_control_ingress::bounds::LIMIT_KEY;
 use sandkeeper_proto::{MAX_MESSAGE_BYTES, Reason};
 use tonic::body::Body;
 use tonic::{Code, Status};
@@ -14,7 +15,8 @@ use super::status::Problem;
 fn translate(status: &Status) -> Option<Status> {
     // The API's own OUT_OF_RANGE errors all have details.
     let is_oversized = status.code() == Code::OutOfRange && status.details().is_empty();
-    is_oversized.then(|| too_large(MAX_MESSAGE_BYTES))
+    let limit = status.metadata().get(LIMIT_KEY).and_then(|limit| limit.to_str().ok()?.parse().ok());
+    is_oversized.then(|| too_large(limit.unwrap_or(MAX_MESSAGE_BYTES)))
 }
 
 /// The error for a message of more than `limit` bytes.

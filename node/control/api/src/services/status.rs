@@ -109,6 +109,7 @@ pub(super) fn denied(denial: &Denial) -> Status {
     match denial {
         Denial::Rejected(rejection) => rejected(rejection),
         Denial::Outside(why) => unavailable(why),
+        Denial::Narrowed => unavailable("the namespace has become private; resume the watch"),
         Denial::StaleExec => {
             let why = "this node cannot reach a quorum to check your credentials, which stops the command";
             Problem::new(Reason::ExecBroken, why).status()
@@ -191,7 +192,9 @@ fn describe(mut problem: Problem, rejection: &Rejection) -> Problem {
             problem.with("namespace", namespace).with("permanent", &true)
         }
         Rejection::QuotaExceeded { namespace, .. } => problem.with("namespace", namespace),
-        Rejection::TokenNotFound(name) | Rejection::TokenExists(name) => problem.with("name", name),
+        Rejection::TokenNotFound(name) | Rejection::TokenExists(name) | Rejection::IssuerNotFound(name) => {
+            problem.with("name", name)
+        }
         Rejection::RolledBack { .. }
         | Rejection::Unauthenticated(_)
         | Rejection::PermissionDenied(_)

@@ -5,7 +5,10 @@ use crate::rpcs;
 /// The only method whose input is paced by another caller, who may be slow for any length of time.
 const TUNNEL: &str = "/sandkeeper.v1.AgentService/Tunnel";
 
-/// The largest message for public methods, which carry at most a name.
+const SIGN_IN: &str = "/sandkeeper.v1.LoginService/SignIn";
+/// Twice the largest JWT, so that the error for a slightly larger one names that limit.
+const SIGN_IN_BYTES: usize = 64 * 1024;
+/// The largest message for other public methods, which carry at most a name.
 const STANDARD_MESSAGE_BYTES: usize = 4 * 1024;
 
 /// The shape of a request body.
@@ -33,5 +36,9 @@ impl Shape {
 
 /// The largest message of a method, on a port that allows `port_limit` bytes.
 pub(super) fn max_message_bytes(path: &str, port_limit: usize) -> usize {
-    if rpcs::is_public(path) { STANDARD_MESSAGE_BYTES } else { port_limit }
+    match path {
+        SIGN_IN => SIGN_IN_BYTES,
+        _ if rpcs::is_public(path) => STANDARD_MESSAGE_BYTES,
+        _ => port_limit,
+    }
 }

@@ -42,6 +42,9 @@ pub use self::socket::Guarded;
 use self::socket::{Accepted, Protocol};
 use crate::rpcs::is_public;
 
+/// The metadata key under which the error for an oversized message has the limit in bytes.
+pub const LIMIT_KEY: &str = "sandkeeper-limit-bytes";
+
 /// About what a header costs in memory beside its name and value.
 const HEADER_OVERHEAD_BYTES: usize = 128;
 

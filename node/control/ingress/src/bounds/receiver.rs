@@ -52,7 +52,9 @@ impl Receiver {
                 }
                 // This is tonic's code for an oversized message, which the API translates.
                 Some(Ok(Err(FramingError::TooLarge(most)))) => {
-                    self.fail(Status::out_of_range(format!("a message may have at most {most} bytes")));
+                    let mut status = Status::out_of_range(format!("a message may have at most {most} bytes"));
+                    status.metadata_mut().insert(super::LIMIT_KEY, most.into());
+                    self.fail(status);
                 }
                 Some(Err(error)) => self.fail(error),
             }

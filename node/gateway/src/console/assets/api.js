@@ -76,7 +76,7 @@ export class Api {
                 ...(body && {
                     "Content-Type": body instanceof Blob ? "application/octet-stream" : "application/json",
                 }),
-                Authorization: `Bearer ${this.#token}`,
+                ...(this.#token && { Authorization: `Bearer ${this.#token}` }),
                 "Sandkeeper-Interface": "console",
             },
             body: body instanceof Blob ? body : body && JSON.stringify(body),

@@ -71,3 +71,6 @@ export const commandLine = (command) =>
     command
         .map((word) => (/^[\w@%+=:,./-]+$/.test(word) ? word : `'${word.replaceAll("'", "'\\''")}'`))
         .join(" ");
+
+/** An owner's name, or else its ID. @param {{ id: string, name: string } | null | undefined} owner */
+export const ownerName = (owner) => owner?.name || owner?.id || "";

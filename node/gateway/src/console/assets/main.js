@@ -3,6 +3,7 @@
 /** @import { Cluster, Identity } from "./types.js" */
 import { Api, ApiError } from "./api.js";
 import { message } from "./format.js";
+import { completeSignIn, isRedirect } from "./providers.js";
 import { Session } from "./session.js";
 import { Repeater } from "./tasks.js";
 import { shell } from "./views/shell.js";
@@ -83,7 +84,9 @@ function signInFromAddress() {
 }
 
 addEventListener("hashchange", signInFromAddress);
-if (!signInFromAddress()) {
+if (isRedirect()) {
+    completeSignIn().then(signIn, (error) => signOut(`${message(error)}.`));
+} else if (!signInFromAddress()) {
     const stored = sessionStorage.getItem(TOKEN_KEY);
     if (stored) signIn(stored);
     else signOut();

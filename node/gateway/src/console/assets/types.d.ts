@@ -1,7 +1,15 @@
 // The parts of the REST API's responses that the console reads. /openapi.json describes them all.
 
+export interface Owner {
+    id: string;
+    name: string;
+}
+
 export interface Identity {
     name: string;
+    owner?: Owner | null;
+    signed_in?: boolean;
+    expires_soon?: boolean;
     role: string;
     namespace: string;
 }
@@ -11,6 +19,7 @@ export interface Token extends Identity {
     state: string;
     create_time: string | null;
     expire_time: string | null;
+    last_use_time: string | null;
     secret?: string;
 }
 
@@ -84,6 +93,7 @@ export interface QuotaTotal {
 }
 
 export interface Namespace {
+    private: boolean;
     name: string;
     waiting: number;
     quota: {
@@ -188,6 +198,7 @@ export interface JobQueue {
 }
 
 export interface Volume {
+    owner: Owner | null;
     id: string;
     namespace: string;
     name: string;
@@ -226,6 +237,7 @@ export interface Resources {
 }
 
 export interface Sandbox {
+    owner: Owner | null;
     id: string;
     namespace: string;
     name: string;
@@ -347,6 +359,7 @@ export interface Exit {
 export type Measure = "sandbox_seconds" | "cpu_seconds" | "memory_byte_seconds" | "storage_byte_seconds";
 
 export interface UsageRecord extends Record<Measure, number> {
+    owner: Owner | null;
     namespace: string;
     start_time: string;
 }

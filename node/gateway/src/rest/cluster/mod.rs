@@ -18,6 +18,7 @@ use crate::error::ApiError;
 use crate::gateway::Gateway;
 use crate::request::auth::{Caller, client_with_token, required_token};
 use crate::request::extract::{Json, Query};
+use crate::rest::json::owner::Owner;
 
 /// How long a member may take to respond, and the cluster to prove its quorum.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -41,6 +42,12 @@ struct Identity {
     expire_time: Option<Time>,
     /// Whether the control nodes require credentials.
     secured: bool,
+    /// Who owns what the caller creates.
+    owner: Option<Owner>,
+    /// Whether the token is a login of `owner`.
+    signed_in: bool,
+    /// Whether it is a long-lived token that expires within a week.
+    expires_soon: bool,
 }
 
 /// Describe the caller's token
@@ -55,6 +62,9 @@ async fn whoami(caller: Caller, _query: Query<NoQuery>) -> Result<Json<Identity>
         namespace: found.namespace,
         expire_time: Time::from_nanos(found.expire_time),
         secured: found.secured,
+        owner: found.owner.map(Into::into),
+        signed_in: found.signed_in,
+        expires_soon: found.expires_soon,
     }))
 }
 

@@ -33,6 +33,10 @@ struct Token {
     state: String,
     create_time: Option<Time>,
     expire_time: Option<Time>,
+    /// When it was last used, to the hour.
+    last_use_time: Option<Time>,
+    /// Whether it is a long-lived token that expires within a week.
+    expires_soon: bool,
     /// Present only in the response to its creation.
     #[serde(skip_serializing_if = "Option::is_none")]
     secret: Option<String>,
@@ -48,6 +52,8 @@ impl From<v1::Token> for Token {
             state: wire.state,
             create_time: Time::from_nanos(wire.create_time),
             expire_time: Time::from_nanos(wire.expire_time),
+            last_use_time: Time::from_nanos(wire.last_use_time),
+            expires_soon: wire.expires_soon,
             secret: None,
         }
     }

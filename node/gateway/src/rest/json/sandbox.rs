@@ -6,6 +6,7 @@ use sandkeeper_client::v1;
 use serde::{Deserialize, Serialize};
 
 use super::options::SandboxOptions;
+use super::owner::Owner;
 use super::spec::{Egress, FailurePolicy, IdlePolicy, Mode, Mount, NetworkMode, Probe, Resources};
 use super::values::{Time, convert_all, enumeration};
 use crate::request::extract::{Json, Seconds};
@@ -72,6 +73,7 @@ pub(in crate::rest) struct Sandbox {
     id: String,
     namespace: String,
     name: String,
+    owner: Option<Owner>,
     #[cfg_attr(test, schema(required))]
     phase: Option<Phase>,
     /// Why the sandbox is in this phase.
@@ -171,6 +173,7 @@ impl From<v1::Sandbox> for Sandbox {
             id: wire.sandbox_id,
             namespace: wire.namespace,
             name: wire.name,
+            owner: wire.owner.map(Into::into),
             reason: wire.reason,
             exit_code: wire.exit_code,
             saved_on_machine: wire.saved_on_machine,

@@ -15,6 +15,7 @@ use super::operation::{Operation, operations};
 use crate::error::ApiError;
 use crate::request::auth::Caller;
 use crate::request::extract::{Json, Query};
+use crate::rest::json::owner::Owner;
 
 pub(super) fn routes() -> Vec<Operation> {
     operations![list_namespaces, get_usage]
@@ -27,6 +28,8 @@ struct NamespaceStatus {
     quota: Quota,
     /// The sandboxes that wait for capacity.
     waiting: u64,
+    /// Whether its users reach only what they own.
+    private: bool,
 }
 
 #[derive(Serialize)]
@@ -57,10 +60,11 @@ async fn list_namespaces(
 ) -> Result<Json<NamespaceList>, ApiError> {
     let request = v1::ListNamespacesRequest { page_token: query.page_token, read: None };
     let page = caller.client.list_namespaces_page(request).await?;
-    let status = |v1::Namespace { name, quota, waiting }| NamespaceStatus {
+    let status = |v1::Namespace { name, quota, waiting, private }| NamespaceStatus {
         name,
         quota: quota.unwrap_or_default().into(),
         waiting,
+        private,
     };
     let namespaces = page.namespaces.into_iter().map(status).collect();
     Ok(Json(NamespaceList { namespaces, next_page_token: page.next_page_token }))
@@ -86,6 +90,8 @@ struct UsageQuery {
     /// Returns a record for each hour or day, instead of one for each namespace. Hours are kept for 8 days.
     #[cfg_attr(test, param(inline))]
     step: Option<UsageStep>,
+    /// Returns a record for each owner. What has no owner is left out.
+    by_owner: bool,
     /// The `next_page_token` of the previous page.
     page_token: String,
 }
@@ -95,6 +101,8 @@ struct UsageQuery {
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 struct UsageRecord {
     namespace: String,
+    /// Set with `by_owner`.
+    owner: Option<Owner>,
     start_time: Time,
     end_time: Time,
     sandbox_seconds: f64,
@@ -107,6 +115,7 @@ impl From<v1::UsageRecord> for UsageRecord {
     fn from(wire: v1::UsageRecord) -> Self {
         Self {
             namespace: wire.namespace,
+            owner: wire.owner.map(Into::into),
             start_time: Time(wire.start_time),
             end_time: Time(wire.end_time),
             sandbox_seconds: wire.sandbox_seconds,
@@ -136,14 +145,15 @@ struct UsageReport {
     responses((status = 200, body = UsageReport))))]
 async fn get_usage(call: Call<UsageQuery>) -> Result<Json<UsageReport>, ApiError> {
     let namespace = call.namespace_filter();
-    let UsageQuery { since, until, step, page_token } = call.query;
+    let UsageQuery { since, until, step, by_owner, page_token } = call.query;
     let [since, until] = [since, until].map(|time| time.map_or(0, |Time(nanos)| nanos));
     let step = match step {
         None => v1::UsageStep::Unspecified,
         Some(UsageStep::Hour) => v1::UsageStep::Hour,
         Some(UsageStep::Day) => v1::UsageStep::Day,
     };
-    let request = v1::GetUsageRequest { namespace, since, until, step: step.into(), page_token, read: None };
+    let request =
+        v1::GetUsageRequest { namespace, since, until, step: step.into(), by_owner, page_token, read: None };
     let v1::GetUsageResponse { since, until, records, next_page_token, .. } =
         call.caller.client.get_usage_page(request).await?;
     Ok(Json(UsageReport {

@@ -98,6 +98,10 @@ struct ListQuery {
     #[cfg_attr(test, param(example = "running,suspended"))]
     phase: String,
     agent_id: String,
+    /// Only the caller's own sandboxes.
+    mine: bool,
+    /// Only those of the owner with this id.
+    owner: String,
     /// Also list the warm instances of templates.
     include_warm: bool,
     /// Defaults to 500.
@@ -123,7 +127,8 @@ struct SandboxList {
     responses((status = 200, body = SandboxList))))]
 async fn list_sandboxes(call: Call<ListQuery>) -> Result<Json<SandboxList>, ApiError> {
     let namespace = call.namespace_filter();
-    let ListQuery { selector, phase, agent_id, include_warm, page_size, page_token } = call.query;
+    let ListQuery { selector, phase, agent_id, mine, owner, include_warm, page_size, page_token } =
+        call.query;
     let phases = items(&phase).map(|name| Phase::deserialize(StrDeserializer::new(name)));
     let phases = phases.collect::<Result<Vec<_>, serde::de::value::Error>>();
     let phases = phases.map_err(|error| ApiError::invalid("phase", error))?;
@@ -132,6 +137,8 @@ async fn list_sandboxes(call: Call<ListQuery>) -> Result<Json<SandboxList>, ApiE
         selector,
         phases: Phase::to_wire(&phases),
         agent_id,
+        mine,
+        owner,
         include_warm,
         page_size,
         page_token,

@@ -113,6 +113,7 @@ fn listing(Contexts { current, contexts }: Contexts) -> Listing {
         name,
         tls: saved.tls || saved.ca.is_some() || saved.cert_file.is_some(),
         credential: match (saved.token, saved.cert_file) {
+            _ if saved.login.is_some() => "login",
             (Some(_), _) => "token",
             (None, Some(_)) => "certificate",
             (None, None) => "none",

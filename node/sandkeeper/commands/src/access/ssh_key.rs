@@ -46,7 +46,8 @@ enum SshKeyCommand {
         // With hyphens allowed, clap does not print a private key that is pasted here.
         #[arg(allow_hyphen_values = true)]
         file: PathBuf,
-        /// Give the keys the boxes of this key of the same namespace: its ID, SHA256 fingerprint or public key file
+        /// Give the keys the boxes of this key of the same namespace: its ID, SHA256 fingerprint or public key file. For a
+        /// key that an admin has added or that has signed up, only an admin can
         #[arg(long, value_name = "KEY", allow_hyphen_values = true)]
         boxes_of: Option<String>,
     },
@@ -112,12 +113,13 @@ async fn add(file: PathBuf, boxes_of: &str, context: &Context) -> Result<(), Cli
         me => me?,
     };
     for (_, public_key) in keys {
-        let signature = match me.role() {
-            v1::Role::User => ssh_signature::sign(&public_key, own_file, &me.namespace).await,
-            _ => None,
-        };
         let namespace = context.namespace();
-        let signature = signature.unwrap_or_default();
+        // The signature also makes a key an admin's own, instead of one that is registered for somebody else.
+        let signature = if me.role() == v1::Role::User || me.signed_in {
+            ssh_signature::sign(&public_key, own_file, &namespace).await.unwrap_or_default()
+        } else {
+            String::new()
+        };
         let request =
             v1::AddSshKeyRequest { namespace, public_key, signature, boxes_of: boxes_of.to_owned() };
         match context.client.add_ssh_key(request).await {
@@ -144,7 +146,9 @@ async fn add(file: PathBuf, boxes_of: &str, context: &Context) -> Result<(), Cli
     if let Some(error) = failure {
         return Err(error.into());
     }
-    if !matches!(me.role(), v1::Role::Admin | v1::Role::Unspecified) {
+    if me.signed_in {
+        added.keys.iter().for_each(|key| note(describe_terms(key, &me)));
+    } else if !matches!(me.role(), v1::Role::Admin | v1::Role::Unspecified) {
         let expiry = match me.expire_time {
             0 => String::new(),
             time => format!(", or expires at {}", human::moment(time)),
@@ -155,6 +159,24 @@ async fn add(file: PathBuf, boxes_of: &str, context: &Context) -> Result<(), Cli
         ));
     }
     Ok(())
+}
+
+/// What somebody who has signed in can expect of a key that they have added.
+fn describe_terms(key: &v1::SshKey, me: &v1::WhoAmIResponse) -> String {
+    let id = &key.id;
+    let is_own = key.owner.as_ref().zip(me.owner.as_ref()).is_some_and(|(owner, me)| owner.id == me.id);
+    if !is_own || key.expire_time == 0 {
+        return format!(
+            "Key {id} belongs to {}, and does not depend on your sign-in.",
+            human::owner(key.owner.as_ref())
+        );
+    }
+    let boxes = if key.personal {
+        ""
+    } else {
+        " It keeps the boxes that it had, which your other keys do not reach."
+    };
+    format!("Key {id} works until {}, and each sign-in extends that.{boxes}", human::moment(key.expire_time))
 }
 
 /// The keys that an ID, a fingerprint or a file names.
@@ -248,7 +270,8 @@ fn rows(keys: &[v1::SshKey]) -> String {
             roles::grants(key.grants()),
             human::age(key.create_time, now),
             match key {
-                _ if !key.boxes_of.is_empty() => {
+                // All keys of a person share the same boxes.
+                _ if !key.boxes_of.is_empty() && !key.personal => {
                     format!("{} (boxes of {})", human::or_none(&key.comment), key.boxes_of)
                 }
                 v1::SshKey { signed_up: true, .. } => "(signed up)".to_owned(),
@@ -257,10 +280,12 @@ fn rows(keys: &[v1::SshKey]) -> String {
                 }
                 _ => human::or_none(&key.comment),
             },
+            human::or_none(&human::owner(key.owner.as_ref())),
+            human::until(key.expire_time, now),
         ]
     };
     output::table(
-        &["ID", "NAMESPACE", "ALGORITHM", "FINGERPRINT", "GRANTS", "AGE", "COMMENT"],
+        &["ID", "NAMESPACE", "ALGORITHM", "FINGERPRINT", "GRANTS", "AGE", "COMMENT", "OWNER", "EXPIRES"],
         keys.iter().map(row),
     )
 }

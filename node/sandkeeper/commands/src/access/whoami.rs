@@ -1,7 +1,7 @@
 //! `sandkeeper whoami`.
 
 use clap::Args;
-use sandkeeper_cli_base::context::Context;
+use sandkeeper_cli_base::context::{Context, warn_of_expiry};
 use sandkeeper_cli_base::error::CliError;
 use sandkeeper_cli_base::{human, output, roles};
 use sandkeeper_client::v1;
@@ -16,7 +16,9 @@ pub struct WhoAmIArgs {}
 
 /// Prints the principal.
 pub async fn run(context: &Context) -> Result<(), CliError> {
-    context.output.response(&context.client.who_am_i().await?, describe)
+    let me = context.client.who_am_i().await?;
+    warn_of_expiry(&me);
+    context.output.response(&me, describe)
 }
 
 fn describe(me: &v1::WhoAmIResponse) -> String {
@@ -28,7 +30,8 @@ fn describe(me: &v1::WhoAmIResponse) -> String {
             cluster,
         ]);
     }
-    output::fields([
+    let subject = me.signed_in.then(|| ("signed in as", human::owner_in_full(me.owner.as_ref())));
+    output::fields(subject.into_iter().chain([
         ("name", me.name.clone()),
         ("credential", me.credential.clone()),
         ("role", roles::role(me.role())),
@@ -36,5 +39,5 @@ fn describe(me: &v1::WhoAmIResponse) -> String {
         ("grants", roles::grants(me.grants())),
         ("expires", human::until(me.expire_time, unix_time::now_nanos())),
         cluster,
-    ])
+    ]))
 }

@@ -27,6 +27,15 @@ const EGRESS_EVENTS: [v1::EventType; 5] = [
     v1::EventType::EgressPolicyDeleted,
     v1::EventType::EgressAuthoritySet,
 ];
+const PEOPLE_EVENTS: [v1::EventType; 7] = [
+    v1::EventType::IssuerSet,
+    v1::EventType::IssuerDeleted,
+    v1::EventType::SignedIn,
+    v1::EventType::OwnerChanged,
+    v1::EventType::OwnerOffboarded,
+    v1::EventType::OwnerUnblocked,
+    v1::EventType::PrivacySet,
+];
 
 /// Show the events of a sandbox, a volume, an agent or a namespace, with time, actor and reason
 ///
@@ -50,7 +59,8 @@ pub struct HistoryArgs {
     /// Show every volume that has had this name, such as data or dev.home
     #[arg(long, value_name = "NAME", conflicts_with_all = ["name", "sandbox_id", "agent"])]
     volume: Option<String>,
-    /// Show the changes to tokens, revocations, quotas, SSH keys, secrets, egress policies and the cluster's security
+    /// Show sign-ins, and the changes to tokens, issuers, owners, revocations, quotas, SSH keys, secrets, egress policies and
+    /// the cluster's security
     #[arg(long, conflicts_with_all = ["name", "sandbox_id", "agent", "volume"])]
     access: bool,
     /// Show at most this many of the newest events, up to 5,000
@@ -79,6 +89,9 @@ pub async fn run(args: HistoryArgs, context: &Context) -> Result<(), CliError> {
         }
         if context.client.has_version(versions::KEY_ROTATION).await? {
             types.push(v1::EventType::SecretsReencrypted.into());
+        }
+        if context.client.has_version(versions::PEOPLE).await? {
+            types.extend(PEOPLE_EVENTS.map(i32::from));
         }
     }
     let by_id = args.sandbox_id.is_some() || args.agent.is_some() || args.access;

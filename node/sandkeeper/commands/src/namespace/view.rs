@@ -45,15 +45,18 @@ pub fn namespaces(namespaces: &[v1::Namespace]) -> String {
         return "No namespaces.".to_owned();
     }
     let with_devices = namespaces.iter().filter_map(|namespace| namespace.quota.as_ref()).any(has_devices);
-    let row = |v1::Namespace { name, quota, waiting }: &v1::Namespace| {
+    let any_private = namespaces.iter().any(|namespace| namespace.private);
+    let row = |v1::Namespace { name, quota, waiting, private }: &v1::Namespace| {
         let quota = v1::Quota { namespace: name.clone(), ..quota.clone().unwrap_or_default() };
         let mut row = totals(&quota);
         row.push(waiting.to_string());
         row.extend(with_devices.then(|| devices(&quota)));
+        row.extend(any_private.then(|| if *private { "yes" } else { "no" }.to_owned()));
         row
     };
     let mut header = [&TOTALS[..], &["WAITING"]].concat();
     header.extend(with_devices.then_some("DEVICES"));
+    header.extend(any_private.then_some("PRIVATE"));
     output::table(&header, namespaces.iter().map(row))
 }
 
@@ -176,7 +179,8 @@ mod tests {
         NAMESPACE   CPU OVERCOMMIT   MEMORY OVERCOMMIT
         b           1                1.5
         ");
-        let listed = namespaces(&[v1::Namespace { name: "b".into(), quota: Some(dense), waiting: 7 }]);
+        let listed =
+            namespaces(&[v1::Namespace { private: false, name: "b".into(), quota: Some(dense), waiting: 7 }]);
         assert!(listed.contains("WAITING   DEVICES\n") && listed.ends_with("7         1/4"), "{listed}");
     }
 }

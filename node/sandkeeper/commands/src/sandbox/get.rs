@@ -64,6 +64,7 @@ fn details(sandbox: &v1::Sandbox, volumes: &[v1::Volume]) -> String {
         ("name", sandbox.name.clone()),
         ("namespace", sandbox.namespace.clone()),
         ("sandbox id", sandbox.sandbox_id.clone()),
+        ("owner", human::owner_in_full(sandbox.owner.as_ref())),
         ("phase", human::phase(sandbox)),
         ("suspension", suspension(sandbox).to_owned()),
         ("saved on machine", sandbox.saved_on_machine.clone()),

@@ -17,7 +17,7 @@ use crate::target;
 /// Selectors have the syntax of Kubernetes, and all terms must match. Put a key or value that contains spaces or any of
 /// `,=!()<>` in double quotes: `-l 'zones="a,b"'`.
 #[derive(Args, Debug)]
-#[command(after_help = "Examples:\n  sandkeeper list\n  sandkeeper list -A --phase running,lost\n  \
+#[command(after_help = "Examples:\n  sandkeeper list --mine\n  sandkeeper list -A --phase running,lost\n  \
     sandkeeper list -q --phase failed | xargs -r sandkeeper terminate\n  \
     sandkeeper list -l team=a --agent agent-1 -o json | jq -r .sandboxes[].name")]
 pub struct ListArgs {
@@ -33,6 +33,12 @@ pub struct ListArgs {
     /// Show only sandboxes on this agent
     #[arg(long, value_name = "AGENT_ID", default_value = "", hide_default_value = true)]
     agent: String,
+    /// Show only the sandboxes that you own
+    #[arg(long)]
+    mine: bool,
+    /// Show only the sandboxes of the owner with this ID, as `owner list` shows it
+    #[arg(long, value_name = "ID", conflicts_with = "mine")]
+    owner: Option<String>,
     /// Also show the warm instances of templates
     #[arg(long)]
     warm: bool,
@@ -90,12 +96,18 @@ pub async fn run(args: ListArgs, context: &Context) -> Result<(), CliError> {
     if args.quiet && !context.output.is_table() {
         return Err(CliError::Usage("--quiet prints only IDs; remove it or --output".to_owned()));
     }
+    // An unset variable in a script must not select everybody's sandboxes.
+    if args.owner.as_deref() == Some("") {
+        return Err(CliError::Usage("--owner is empty; give an owner's ID".to_owned()));
+    }
     let namespace = if args.all_namespaces { String::new() } else { context.namespace() };
     let request = v1::ListSandboxesRequest {
         namespace,
         phases: args.phases.into_iter().map(|phase| phase.to_wire().into()).collect(),
         agent_id: args.agent,
         include_warm: args.warm,
+        mine: args.mine,
+        owner: args.owner.clone().unwrap_or_default(),
         read: Some(context.read()),
         ..v1::ListSandboxesRequest::default()
     };
@@ -107,7 +119,7 @@ pub async fn run(args: ListArgs, context: &Context) -> Result<(), CliError> {
     }
     context.output.response(&response, |response| match response.sandboxes.as_slice() {
         [] => "No sandboxes.".to_owned(),
-        sandboxes => target::rows(sandboxes, args.all_namespaces),
+        sandboxes => target::rows_with_owners(sandboxes, args.all_namespaces),
     })
 }
 

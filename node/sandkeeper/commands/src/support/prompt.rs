@@ -1,4 +1,4 @@
-//! Asks for a secret at the terminal.
+//! Asks for a secret or a confirmation at the terminal.
 
 use std::io;
 
@@ -24,6 +24,17 @@ pub async fn ask(question: &str, instead: &'static str) -> Result<String, CliErr
             "the value has reached the terminal's limit of 4 KiB for a line; use {instead}"
         );
         Ok(line)
+    })
+    .await
+}
+
+/// Asks a question whose default answer is no.
+pub async fn confirm(question: &str) -> Result<bool, CliError> {
+    Pipe::Stderr.write(format!("{question} [y/N] ")).await?;
+    blocking_or_fail(|| {
+        let mut line = String::new();
+        io::stdin().read_line(&mut line).map_err(|error| anyhow!("cannot read the terminal: {error}"))?;
+        Ok(["y", "yes"].contains(&line.trim().to_lowercase().as_str()))
     })
     .await
 }

@@ -96,6 +96,7 @@ fn owned_volume(volume: Option<&v1::OwnedVolume>) -> String {
 /// A sandbox with the template's specification, so that both are shown in the same way.
 fn as_sandbox(template: &v1::Template, spec: v1::CreateSandboxRequest) -> v1::Sandbox {
     v1::Sandbox {
+        owner: None,
         image: spec.image,
         image_digest: template.image_digest.clone(),
         runtime_class: spec.runtime_class,

@@ -14,7 +14,10 @@ pub fn row(volume: Option<&v1::Volume>) -> String {
 
 /// A table of volumes.
 pub fn rows(volumes: &[v1::Volume], with_namespace: bool, now: i64) -> String {
-    let header = ["NAMESPACE", "NAME", "SIZE", "USED", "HOLDER", "STATUS", "PINNED TO", "CHECKPOINT", "AGE"];
+    let with_owner = volumes.iter().any(|volume| volume.owner.is_some());
+    let mut header =
+        vec!["NAMESPACE", "NAME", "SIZE", "USED", "HOLDER", "STATUS", "PINNED TO", "CHECKPOINT", "AGE"];
+    header.extend(with_owner.then_some("OWNER"));
     let row = |volume: &v1::Volume| {
         let checkpoint = match &volume.last_checkpoint {
             Some(_) if !volume.damage.is_empty() => "DAMAGED".to_owned(),
@@ -22,7 +25,7 @@ pub fn rows(volumes: &[v1::Volume], with_namespace: bool, now: i64) -> String {
             None if volume.has_store => human::NONE.to_owned(),
             None => "no store".to_owned(),
         };
-        vec![
+        let mut row = vec![
             volume.namespace.clone(),
             volume.name.clone(),
             human::bytes(volume.size_bytes),
@@ -32,7 +35,9 @@ pub fn rows(volumes: &[v1::Volume], with_namespace: bool, now: i64) -> String {
             human::or_none(if volume.pinned { &volume.agent_id } else { "" }),
             checkpoint,
             human::age(volume.create_timestamp, now),
-        ]
+        ];
+        row.extend(with_owner.then(|| human::or_none(&human::owner(volume.owner.as_ref()))));
+        row
     };
     table(&header, volumes.iter().map(row), with_namespace)
 }
@@ -106,6 +111,7 @@ pub fn details(volume: &v1::Volume, now: i64) -> String {
         ("name", volume.name.clone()),
         ("namespace", volume.namespace.clone()),
         ("volume id", volume.volume_id.clone()),
+        ("owner", human::owner_in_full(volume.owner.as_ref())),
         ("kind", volume.kind().as_str_name().trim_start_matches("VOLUME_KIND_").to_lowercase()),
         ("size", human::bytes(volume.size_bytes)),
         ("used", human::bytes(volume.used_bytes)),

@@ -162,7 +162,7 @@ impl<'a> Subject<'a> {
         globals: Globals,
         local: Option<&'a mut dev::Cluster>,
     ) -> Result<Self, CliError> {
-        let context = Context::new(globals)?;
+        let context = Context::connect(globals).await?;
         context.identify().await?;
         let target = Target::new(clients(args, &context)?, context.namespace());
         let target = if args.plain_calls { target.with_plain_calls().map_err(failure)? } else { target };

@@ -80,7 +80,7 @@ pub async fn check(
         }
     }
     let is_optional = !is_required && !installation.exists && globals.servers.is_empty();
-    let context = Context::new(globals)?;
+    let context = Context::connect(globals).await?;
     if is_optional && prober.connect(&context.globals().servers().concat()).await.is_err() {
         let remedy = "Start one with `sandkeeper dev`, or set --servers or SANDKEEPER_SERVERS.";
         return Ok(skipped("no cluster is set, and none runs on the default port", remedy));

@@ -36,7 +36,8 @@ pub async fn run(args: TlsArgs, globals: Globals) -> Result<(), CliError> {
         TlsCommand::ConfirmSaved { dir } => {
             let saved_root = CaDirectory::open(&dir)?.root()?.info().fingerprint.clone();
             let request = v1::SetProtectionRequest { saved_root, ..Default::default() };
-            let response = Context::new(globals.with_context()?)?.client.set_protection(request).await?;
+            let response =
+                Context::connect(globals.with_context()?).await?.client.set_protection(request).await?;
             output.response(&response, |_| {
                 format!("The keys in {} restore every backup from now on.", dir.display())
             })
@@ -46,12 +47,15 @@ pub async fn run(args: TlsArgs, globals: Globals) -> Result<(), CliError> {
             rotate(step, &dir, cluster.as_ref(), output).await
         }
         TlsCommand::Revoke { identity } => {
-            let response =
-                Context::new(globals.with_context()?)?.client.revoke_certificates(&identity).await?;
+            let response = Context::connect(globals.with_context()?)
+                .await?
+                .client
+                .revoke_certificates(&identity)
+                .await?;
             output.response(&response, |_| format!("revoked the certificates of {identity}"))
         }
         TlsCommand::Revocations => {
-            let context = Context::new(globals.with_context()?)?;
+            let context = Context::connect(globals.with_context()?).await?;
             let response = context.client.list_revocations(context.read()).await?;
             output.response(&response, |response| revocations(&response.revocations))
         }

@@ -5,6 +5,7 @@ pub(super) mod securing;
 mod signers;
 mod signing_key;
 pub(super) mod ssh_key;
+mod uses;
 
 use futures::future::join_all;
 use sandkeeper_control_consensus::wall_clock::wall;
@@ -12,8 +13,8 @@ use sandkeeper_pki::{Identity, Kind};
 use sandkeeper_proto::v1::access_service_server::AccessService;
 use sandkeeper_proto::v1::{self};
 use sandkeeper_statemachine::{
-    AccessCommand, CallerId, Command, Credential, DERIVED_ACCESS_SINCE, Label, Outcome, Rejection, SandboxId,
-    State, Token,
+    AccessCommand, CallerId, Command, Credential, DERIVED_ACCESS_SINCE, Label, Outcome, PEOPLE_SINCE,
+    Rejection, SandboxId, State, Token,
 };
 use sandkeeper_system::unix_time;
 use tonic::{Request, Response, Status};
@@ -37,7 +38,7 @@ impl Api {
     }
 
     /// Submits a command, and returns its outcome with a state that includes it.
-    async fn submit_access(
+    pub(super) async fn submit_access(
         &self,
         call: &Call,
         id: Option<CallerId>,
@@ -136,7 +137,13 @@ impl AccessService for Api {
         let call = Call::from_request(&request, DEFAULT_DEADLINE)?;
         let read = self.read(request.get_ref().read, call.deadline).await?;
         let now = read.state.now(wall());
-        let tokens = read.state.tokens().map(|token| access::token(&read.state, token, now)).collect();
+        let encode = |token: &Token| {
+            let wire = access::token(&read.state, token, now);
+            let pending =
+                self.inner.gate.uses().pending(&token.spec.name).filter(|used| *used >= token.created);
+            v1::Token { last_use_time: pending.map_or(wire.last_use_time, |used| used.0), ..wire }
+        };
+        let tokens = read.state.tokens().filter(|token| token.login.is_none()).map(encode).collect();
         Ok(Response::new(v1::ListTokensResponse { header: Some(self.header(&read)), tokens }))
     }
 
@@ -302,6 +309,12 @@ fn describe<T>(request: &Request<T>, state: &State) -> v1::WhoAmIResponse {
         namespace: principal.namespace.as_ref().map_or_default(ToString::to_string),
         grants: access::grants(principal.grants),
         on_behalf_of: principal.on_behalf_of.as_deref().unwrap_or_default().to_owned(),
+        owner: state
+            .owner_of(&principal)
+            .filter(|_| state.cluster_version() >= PEOPLE_SINCE)
+            .as_ref()
+            .map(access::owner),
+        signed_in: principal.subject.is_some(),
         ..certified(access::role(principal.role))
     };
     if let Credential::Token(proof) = &principal.credential {
@@ -310,6 +323,7 @@ fn describe<T>(request: &Request<T>, state: &State) -> v1::WhoAmIResponse {
         let expires = token.and_then(|token| token.expires).map(|time| state.timeline().real_time(time));
         "token".clone_into(&mut response.credential);
         response.expire_time = expires.map_or(0, |time| time.0);
+        response.expires_soon = token.is_some_and(|token| state.expires_soon(token, state.now(wall())));
         // An older node would ignore the id in a gateway's call.
         if state.cluster_version() >= DERIVED_ACCESS_SINCE {
             response.token_id = token.map_or_else(|| proof.token_id(), Token::id).to_string();

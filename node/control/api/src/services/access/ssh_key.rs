@@ -79,7 +79,7 @@ impl SshKeyService for Api {
         let query = KeyQuery::decode(&wire).map_err(rejected)?;
         let read = self.read(wire.read, call.deadline).await?;
         let Page { items: keys, next_token: next_page_token } =
-            query.page(&read.state, read.state.now(wall()));
+            query.page(&read.state, &call.reach, read.state.now(wall()));
         Ok(Response::new(v1::ListSshKeysResponse { header: Some(self.header(&read)), keys, next_page_token }))
     }
 

@@ -101,6 +101,7 @@ impl BlobService for Api {
         }
         let (owner, blob) = state
             .readable_blob(&namespace, digest)
+            .filter(|_| !state.hides_blob(&call.reach, &namespace, digest))
             .ok_or_else(|| rejected(Rejection::BlobNotFound(digest)))?;
         if wire.offset > blob.size_bytes {
             return Err(rejected(invalid(

@@ -26,6 +26,9 @@ impl ImageService for Api {
             wire.digest.parse().map_err(|rule: &str| rejected(Rejection::invalid("digest", rule)))?;
         let state = self.read(None, call.deadline).await?.state;
         audit::note(|subject| subject.object(&change.namespace, &change.name));
+        if state.hides_image(&call.reach, &change.namespace, digest) {
+            return Err(rejected(Rejection::BlobNotFound(digest)));
+        }
         let content = self.image_content(&state, &change.namespace, digest).await?;
         // Another caller may replace the image at any time, so the response describes this request's.
         let mut image = convert::content(&state, &change.namespace, &content);
@@ -54,7 +57,10 @@ impl ImageService for Api {
         self.builder_or_user(&caller, &call, &namespace).await?;
         let read = self.read(wire.read, call.deadline).await?;
         let missing = || Rejection::ImageNotFound(format!("{} in namespace {namespace}", wanted.name));
-        let found = read.state.find_image(&namespace, &wanted.name).ok_or_else(missing).map_err(rejected)?;
+        let found = read.state.find_image(&namespace, &wanted.name);
+        let found =
+            found.filter(|image| !read.state.hides_image(&call.reach, &namespace, image.content.digest));
+        let found = found.ok_or_else(missing).map_err(rejected)?;
         let mut image = convert::image(&read.state, found);
         if found.name.is_none() {
             image.name = wanted.name;

@@ -4,7 +4,8 @@ use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use sandkeeper_proto::v1;
 use sandkeeper_statemachine::{
-    AccessCommand, Grants, JoinTerms, Label, Rejection, Role, State, Timestamp, Token, TokenProof, TokenSpec,
+    AccessCommand, Grants, JoinTerms, Label, Owner, Rejection, Role, State, Timestamp, Token, TokenProof,
+    TokenSpec,
 };
 use sandkeeper_vocabulary::nanos::{HOUR, MINUTE, SECOND};
 use sandkeeper_vocabulary::tokens;
@@ -42,6 +43,30 @@ pub(crate) fn grants(grants: Grants) -> Vec<i32> {
     all.into_iter().filter_map(|(has, grant)| has.then_some(grant.into())).collect()
 }
 
+pub(crate) fn owner(owner: &Owner) -> v1::Owner {
+    v1::Owner { id: owner.id().to_owned(), name: owner.name().to_owned() }
+}
+
+/// None: it is no role of a token.
+pub(super) fn decode_role(wire: i32) -> Option<Role> {
+    ROLES.into_iter().find(|(_, role)| wire == i32::from(*role)).map(|(role, _)| role)
+}
+
+pub(super) fn decode_grants(fields: &mut Fields, field: &str, wire: &[i32]) -> Grants {
+    let mut grants = Grants::default();
+    for grant in wire {
+        match v1::Grant::try_from(*grant) {
+            Ok(v1::Grant::HostNetwork) => grants.host_network = true,
+            Ok(v1::Grant::HostPorts) => grants.host_ports = true,
+            Ok(v1::Grant::Process) => grants.process = true,
+            Ok(v1::Grant::Nesting) => grants.nesting = Some(()),
+            Ok(v1::Grant::Devices) => grants.devices = Some(()),
+            Ok(v1::Grant::Unspecified) | Err(_) => fields.refuse(field, "must contain only valid grants"),
+        }
+    }
+    grants
+}
+
 /// A token as it is at `now`.
 pub(crate) fn token(state: &State, token: &Token, now: Timestamp) -> v1::Token {
     let spec = &token.spec;
@@ -58,6 +83,10 @@ pub(crate) fn token(state: &State, token: &Token, now: Timestamp) -> v1::Token {
         rotate_time: token.rotation.as_ref().map_or(0, |rotation| rotation.time.0),
         overlap_end_time: token.overlap_end().filter(|end| *end > now).map_or(0, |end| end.0),
         uses: token.uses(),
+        last_use_time: token.last_used.map_or(0, |time| time.0),
+        expires_soon: state.expires_soon(token, now),
+        subject: token.subject().map(owner),
+        creators: token.creators.iter().flatten().map(owner).collect(),
         join_id: join.and_then(|terms| terms.id.as_deref()).unwrap_or_default().to_owned(),
     }
 }
@@ -72,24 +101,14 @@ pub(crate) struct NewToken {
 pub(crate) fn new_token(wire: &v1::CreateTokenRequest) -> Result<NewToken, Rejection> {
     let mut fields = Fields::default();
     let name = fields.label("name", &wire.name);
-    let role = ROLES.into_iter().find(|(_, role)| wire.role == i32::from(*role)).map(|(role, _)| role);
+    let role = decode_role(wire.role);
     fields.require(
         role.is_some(),
         "role",
         "must be admin, operator, user, viewer, gateway, or that of a join token",
     );
     let role = role.unwrap_or(Role::Viewer);
-    let mut grants = Grants::default();
-    for grant in &wire.grants {
-        match v1::Grant::try_from(*grant) {
-            Ok(v1::Grant::HostNetwork) => grants.host_network = true,
-            Ok(v1::Grant::HostPorts) => grants.host_ports = true,
-            Ok(v1::Grant::Process) => grants.process = true,
-            Ok(v1::Grant::Nesting) => grants.nesting = Some(()),
-            Ok(v1::Grant::Devices) => grants.devices = Some(()),
-            Ok(v1::Grant::Unspecified) | Err(_) => fields.refuse("grants", "must contain only valid grants"),
-        }
-    }
+    let grants = decode_grants(&mut fields, "grants", &wire.grants);
     let is_join_token = role.joins_as().is_some();
     let join = (is_join_token || wire.max_uses > 0 || !wire.join_id.is_empty()).then(|| JoinTerms {
         max_uses: wire.max_uses.max(1),
@@ -123,7 +142,7 @@ pub(crate) fn token_name(text: &str) -> Result<Label, Rejection> {
     text.parse().map_err(|_| invalid("name", "must be a token's name, as `token list` shows it"))
 }
 
-fn secret(fields: &mut Fields, prefix: &str, name: &str, entropy: &[u8]) -> String {
+pub(super) fn secret(fields: &mut Fields, prefix: &str, name: &str, entropy: &[u8]) -> String {
     let key = <[u8; ENTROPY_BYTES]>::try_from(entropy);
     fields.require(
         key.is_ok() || entropy.is_empty(),
@@ -134,6 +153,6 @@ fn secret(fields: &mut Fields, prefix: &str, name: &str, entropy: &[u8]) -> Stri
     format!("{prefix}{}", URL_SAFE_NO_PAD.encode(hash.as_bytes()))
 }
 
-fn signed_nanos(wire: prost_types::Duration) -> i64 {
+pub(super) fn signed_nanos(wire: prost_types::Duration) -> i64 {
     wire.seconds.saturating_mul(SECOND).saturating_add(wire.nanos.into())
 }

@@ -6,11 +6,12 @@ use sandkeeper_control_wire::{host_ports, mode, resources, texts};
 use sandkeeper_proto::v1;
 use sandkeeper_statemachine::{
     AccessEvent, AgentId, BackupChange, CatalogChange, EgressEvent, Event, EventKind, Item, ItemKey,
-    JobEvent, Label, Rejection, Revision, SandboxId, SshEvent, TemplateChange, Timestamp, VolumeName,
+    JobEvent, Label, Owner, PeopleEvent, Reach, Rejection, Revision, SandboxId, SshEvent, TemplateChange,
+    Timestamp, VolumeName,
 };
 
 use super::volume::event as volume_event;
-use super::{Fields, sandbox};
+use super::{Fields, access, sandbox};
 
 /// Selects the events that match every field that is set.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -22,6 +23,8 @@ pub(crate) struct Filter {
     pub volume: Option<VolumeName>,
     pub agent: Option<AgentId>,
     pub types: Vec<v1::EventType>,
+    /// Whose events the caller may see. It is not sent to peers, so check their events with [`Self::reveals`].
+    pub reach: Reach,
 }
 
 /// Decodes a filter.
@@ -50,6 +53,7 @@ pub(crate) fn filter(wire: Option<&v1::EventFilter>) -> Result<Filter, Rejection
         sandbox: fields.optional("filter.sandbox_id", &wire.sandbox_id),
         agent: fields.optional("filter.agent_id", &wire.agent_id),
         types,
+        reach: Reach::default(),
     };
     fields.done()?;
     Ok(filter)
@@ -67,8 +71,12 @@ impl Filter {
         // The events about access have no subject, so only their types can select them.
         let access = v1::EventType::ClusterSecured..=v1::EventType::TokenRotated;
         let secrets = v1::EventType::SecretSet..=v1::EventType::SecretsReencrypted;
+        let people = v1::EventType::IssuerSet..=v1::EventType::TokensUsed;
         let of_access = !filter.types.is_empty()
-            && filter.types.iter().all(|kind| access.contains(kind) || secrets.contains(kind));
+            && filter
+                .types
+                .iter()
+                .all(|kind| [&access, &secrets, &people].iter().any(|range| range.contains(kind)));
         if lacks_subject && !by_name && !of_access {
             let rule = "must select a subject: sandbox_id, namespace and name, namespace and volume, agent_id, or namespace";
             return Err(super::invalid("filter", rule));
@@ -115,6 +123,14 @@ impl Filter {
             && self.name.as_ref().is_none_or(|wanted| named.is_some_and(|(_, name)| name.name == *wanted))
             && (self.agent.is_none() || self.agent == subject.agent)
             && (self.types.is_empty() || self.types.contains(&event_type(&event.kind)))
+            && (self.reach.limit().is_none()
+                || self.reveals(subject.owner.as_ref().map(Owner::id), event_type(&event.kind)))
+    }
+
+    /// Whether the caller may see an event with this owner's id and this type. Events about blobs name the digests of
+    /// everybody's kept files.
+    pub(crate) fn reveals(&self, owner: Option<&str>, kind: v1::EventType) -> bool {
+        self.reach.includes_id(owner) && (self.reach.limit().is_none() || kind != v1::EventType::BlobsChanged)
     }
 }
 
@@ -154,6 +170,7 @@ pub(crate) fn event_type(kind: &EventKind) -> v1::EventType {
             _ => v1::EventType::BackupsConfigured,
         },
         EventKind::TimeCorrected { .. } => v1::EventType::TimeCorrected,
+        EventKind::OwnerChanged => v1::EventType::OwnerChanged,
         EventKind::AgentsRehomed { .. } => v1::EventType::AgentsRehomed,
         EventKind::ClusterUpgraded { .. } => v1::EventType::ClusterUpgraded,
         EventKind::BatchCreated { .. } => v1::EventType::BatchCreated,
@@ -211,9 +228,24 @@ pub(crate) fn event_type(kind: &EventKind) -> v1::EventType {
                 v1::EventType::SshKeyRemoved
             }
             AccessEvent::Ssh(SshEvent::HostKeySet(_)) => v1::EventType::SshHostKeyCreated,
+            AccessEvent::People(ref event) => people_event_type(event),
             AccessEvent::Egress(ref event) => egress_event_type(event),
             _ => v1::EventType::Unspecified,
         },
+    }
+}
+
+fn people_event_type(event: &PeopleEvent) -> v1::EventType {
+    match event {
+        PeopleEvent::IssuerSet(_) => v1::EventType::IssuerSet,
+        PeopleEvent::IssuerDeleted(_) => v1::EventType::IssuerDeleted,
+        PeopleEvent::SignedIn { .. } => v1::EventType::SignedIn,
+        PeopleEvent::LoginsExpired { .. } => v1::EventType::LoginsExpired,
+        PeopleEvent::Offboarded { .. } => v1::EventType::OwnerOffboarded,
+        PeopleEvent::Unblocked(_) => v1::EventType::OwnerUnblocked,
+        PeopleEvent::PrivacySet { .. } => v1::EventType::PrivacySet,
+        PeopleEvent::TokensUsed(_) => v1::EventType::TokensUsed,
+        _ => v1::EventType::Unspecified,
     }
 }
 
@@ -261,6 +293,7 @@ pub(crate) fn event(revision: Revision, time: Timestamp, event: &Event) -> v1::E
         agent_id: subject.agent.as_ref().map_or_default(ToString::to_string),
         generation: generation(&event.kind),
         previous_revision: header.previous,
+        owner: subject.owner.as_ref().map(access::owner),
         reservation: event.kind.reservation().map(resources),
         assigned_devices: texts(event.kind.assigned_devices()),
         namespace: namespace_of_kind(event).map_or_default(ToString::to_string),
@@ -278,6 +311,7 @@ pub(crate) fn event(revision: Revision, time: Timestamp, event: &Event) -> v1::E
         }
         EventKind::VolumeStoreConfigured { url } => wire.reason.clone_from(url),
         EventKind::Volume(_) | EventKind::VolumeSnapshot(_) => volume_event::describe(event, &mut wire),
+        EventKind::OwnerChanged => volume_event::describe_transfer(event, &mut wire),
         _ => {}
     }
     if let Some((id, name)) = &subject.sandbox {
@@ -302,6 +336,10 @@ pub(crate) fn event(revision: Revision, time: Timestamp, event: &Event) -> v1::E
             EventKind::SandboxQueued { .. } => {
                 wire.changed = vec!["reason".to_owned()];
                 wire.sandbox = Some(v1::Sandbox { reason: header.reason.clone(), ..Default::default() });
+            }
+            EventKind::OwnerChanged => {
+                wire.changed = vec!["owner".to_owned()];
+                wire.sandbox = Some(v1::Sandbox { owner: wire.owner.clone(), ..Default::default() });
             }
             EventKind::SandboxFilesKept(image) => {
                 wire.changed = vec!["has_kept_files".to_owned()];

@@ -1,22 +1,19 @@
 //! Pages of namespaces and of their usage.
 
+use std::fmt;
 use std::ops::Bound;
 
 use sandkeeper_proto::v1;
 use sandkeeper_statemachine::{
-    Consumption, Label, Rejection, State, Timestamp, USAGE_DAY, USAGE_HOUR, USAGE_HOURLY_DAYS,
+    Account, Consumption, Label, Reach, Rejection, State, Timestamp, USAGE_DAY, USAGE_HOUR, USAGE_HOURLY_DAYS,
 };
 
 use super::paging::{Page, Paging};
-use super::{Fields, invalid, quota};
+use super::{Fields, access, invalid, quota};
 
 const PAGE_NAMESPACES: usize = 1_000;
 /// Well below gRPC's default limit of 4 MiB.
 const PAGE_RECORDS: usize = 10_000;
-
-fn paging(fields: &mut Fields, namespace: &str, token: &str) -> Paging<Label> {
-    Paging::decode(fields, namespace, PAGE_NAMESPACES, token, |token| token.parse().ok())
-}
 
 /// A page of all namespaces, or only a caller's `own`.
 pub(crate) fn list(
@@ -25,17 +22,19 @@ pub(crate) fn list(
     token: &str,
 ) -> Result<Page<v1::Namespace>, Rejection> {
     let mut fields = Fields::default();
-    let paging = paging(&mut fields, "", token);
+    let paging = Paging::<Label>::decode(&mut fields, "", PAGE_NAMESPACES, token, |token| token.parse().ok());
     fields.done()?;
     let mut all = own.map_or_else(|| state.namespaces(), |own| [own.clone()].into());
     if own.is_none() {
         all.extend(state.quotas().map(|(namespace, _)| namespace.clone()));
+        all.extend(state.private_namespaces().cloned());
     }
     let found =
         all.range((paging.start(|namespace, _| namespace), Bound::Unbounded)).map(|name| v1::Namespace {
             name: name.to_string(),
             quota: Some(quota::quota(state, Some(name))),
             waiting: state.usage(name).waiting,
+            private: state.is_private(name),
         });
     Ok(paging.cut(found, |last| last.name.clone()))
 }
@@ -44,10 +43,11 @@ pub(crate) fn list(
 pub(crate) fn usage(
     state: &State,
     wire: &v1::GetUsageRequest,
+    reach: &Reach,
     now: Timestamp,
 ) -> Result<v1::GetUsageResponse, Rejection> {
     let mut fields = Fields::default();
-    let mut paging = paging(&mut fields, &wire.namespace, &wire.page_token);
+    let mut paging = Paging::decode(&mut fields, &wire.namespace, 0, &wire.page_token, parse_position);
     let step = match fields.enum_value("step", wire.step) {
         Some(v1::UsageStep::Hour) => USAGE_HOUR,
         Some(v1::UsageStep::Day) => USAGE_DAY,
@@ -70,12 +70,25 @@ pub(crate) fn usage(
         |time: &Timestamp| (*time < until).then(|| time.plus(step - time.0.rem_euclid(step)).min(until));
     let times: Vec<_> = std::iter::successors(Some(since), next).collect();
     paging.size = PAGE_RECORDS / times.len();
-    let found = state.metered_namespaces(paging.start(|namespace, _| namespace));
-    let page = paging.cut(found.take_while(|name| paging.includes(name)), ToString::to_string);
+    // A page may end among the owners of a namespace, so the next one begins at that namespace.
+    let first = paging.start(|namespace, _| Position { namespace, owner: String::new() });
+    let first = match first {
+        Bound::Included(position) | Bound::Excluded(position) => Bound::Included(position.namespace),
+        Bound::Unbounded => Bound::Unbounded,
+    };
+    let accounts: Vec<_> = state
+        .accounts(first)
+        .take_while(|account| paging.includes(&account.namespace))
+        .filter(|account| account.owner.is_some() == wire.by_owner && reach.includes(account.owner.as_ref()))
+        .skip_while(|account| paging.after.as_ref().is_some_and(|after| Position::of(account) <= *after))
+        .collect();
+    // An owner who was renamed has several accounts.
+    let by_id = accounts.chunk_by(|one, other| Position::of(one) == Position::of(other));
+    let page = paging.cut(by_id, |last| Position::of(last[0]).to_string());
     let records = page
         .items
         .into_iter()
-        .flat_map(|namespace| times.windows(2).filter_map(|ends| record(state, namespace, ends[0], ends[1])))
+        .flat_map(|accounts| times.windows(2).filter_map(|ends| record(state, accounts, ends[0], ends[1])))
         .collect();
     Ok(v1::GetUsageResponse {
         header: None,
@@ -86,15 +99,48 @@ pub(crate) fn usage(
     })
 }
 
-fn record(state: &State, namespace: &Label, start: Timestamp, end: Timestamp) -> Option<v1::UsageRecord> {
-    let used = state.consumption(namespace, start, end);
-    (used != Consumption::default()).then(|| v1::UsageRecord {
-        namespace: namespace.to_string(),
-        start_time: start.0,
-        end_time: end.0,
-        sandbox_seconds: used.sandboxes as f64 / 1e9,
-        cpu_seconds: used.cpu_millis as f64 / 1e12,
-        memory_byte_seconds: used.memory_bytes as f64 / 1e9,
-        storage_byte_seconds: used.storage_bytes as f64 / 1e9,
-    })
+/// The usage of accounts that have the same position.
+fn record(state: &State, accounts: &[&Account], start: Timestamp, end: Timestamp) -> Option<v1::UsageRecord> {
+    let mut record = v1::UsageRecord { start_time: start.0, end_time: end.0, ..v1::UsageRecord::default() };
+    for account in accounts {
+        let used = state.consumption_of(account, start, end);
+        if used != Consumption::default() {
+            record.namespace = account.namespace.to_string();
+            record.owner = account.owner.as_ref().map(access::owner);
+            record.sandbox_seconds += used.sandboxes as f64 / 1e9;
+            record.cpu_seconds += used.cpu_millis as f64 / 1e12;
+            record.memory_byte_seconds += used.memory_bytes as f64 / 1e9;
+            record.storage_byte_seconds += used.storage_bytes as f64 / 1e9;
+        }
+    }
+    (!record.namespace.is_empty()).then_some(record)
+}
+
+/// A position in the list of usage.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+struct Position {
+    namespace: Label,
+    /// The owner's id. Empty for a whole namespace.
+    owner: String,
+}
+
+impl Position {
+    fn of(account: &Account) -> Self {
+        let owner = account.owner.as_ref().map_or_default(|owner| owner.id().to_owned());
+        Self { namespace: account.namespace.clone(), owner }
+    }
+}
+
+impl fmt::Display for Position {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.owner.as_str() {
+            "" => write!(f, "{}", self.namespace),
+            owner => write!(f, "{}/{owner}", self.namespace),
+        }
+    }
+}
+
+fn parse_position(token: &str) -> Option<Position> {
+    let (namespace, owner) = token.split_once('/').unwrap_or((token, ""));
+    Some(Position { namespace: namespace.parse().ok()?, owner: owner.to_owned() })
 }

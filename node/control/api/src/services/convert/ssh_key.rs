@@ -2,7 +2,7 @@
 
 use sandkeeper_proto::v1;
 use sandkeeper_statemachine::{
-    Label, Quota, Rejection, SshKey, SshKeyId, SshKeyOrigin, SshPublicKey, State, Timestamp,
+    Label, Quota, Reach, Rejection, SshKey, SshKeyId, SshKeyOrigin, SshPublicKey, State, Timestamp,
 };
 
 use super::paging::{Page, PageSizes, Paging};
@@ -32,6 +32,9 @@ pub(crate) fn key(key: &SshKey) -> v1::SshKey {
         signed_up: key.origin == SshKeyOrigin::SignUp,
         grants: access::grants(key.grants),
         unverified: key.is_unverified(),
+        owner: key.owner.as_ref().map(access::owner),
+        expire_time: key.expires.map_or(0, |time| time.0),
+        personal: key.is_personal(),
         boxes_of: key.boxes_of.map_or_default(|owner| owner.to_string()),
     }
 }
@@ -51,8 +54,9 @@ impl KeyQuery {
         fields.done().map(|()| Self { namespace, paging })
     }
 
-    pub(crate) fn page(&self, state: &State, now: Timestamp) -> Page<v1::SshKey> {
+    pub(crate) fn page(&self, state: &State, reach: &Reach, now: Timestamp) -> Page<v1::SshKey> {
         let keys = state.ssh_keys(self.namespace.as_ref(), self.paging.after, now);
+        let keys = keys.filter(|key| reach.includes(key.owner.as_ref()));
         self.paging.cut(keys.map(key), |last| last.id.clone())
     }
 }

@@ -43,7 +43,8 @@ fn agent(number: u64) -> AgentId {
 
 /// An event about a sandbox that changes nothing but the revision.
 fn event(number: u64, previous: Revision) -> Event {
-    let subject = Subject { volume: None, sandbox: Some(sandbox(number)), agent: Some(agent(number)) };
+    let subject =
+        Subject { owner: None, volume: None, sandbox: Some(sandbox(number)), agent: Some(agent(number)) };
     let reason = "terminated by the caller".to_owned();
     let header = Header {
         cause: None,

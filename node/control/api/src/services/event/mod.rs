@@ -33,6 +33,7 @@ impl EventService for Api {
             && request.filter.as_ref().is_none_or(|filter| *filter == v1::EventFilter::default());
         request.confine(&scope)?;
         let filter = filter(request.filter.as_ref()).map_err(rejected)?;
+        let filter = Filter { reach: scope.reach().clone(), ..filter };
         self.check_cluster(&request.cluster_id)?;
         self.watch(request.from_revision, filter, scope, marks_gaps).await.map(Response::new)
     }
@@ -43,6 +44,7 @@ impl EventService for Api {
     ) -> Result<Response<v1::ListEventsResponse>, Status> {
         let Confined { call, wire: request } = Call::confined(request, DEFAULT_DEADLINE)?;
         let filter = Filter::for_list(request.filter.as_ref()).map_err(rejected)?;
+        let filter = Filter { reach: call.reach.clone(), ..filter };
         let limit = list_limit(request.limit).map_err(rejected)?;
         let read = self.read(request.read, call.deadline).await?;
         if filter.volume.is_some() && read.state.cluster_version() < VOLUMES_SINCE {

@@ -110,13 +110,14 @@ impl Sink for Collected<'_> {
 
 impl Collected<'_> {
     fn is_first(&self, event: &Event) -> bool {
-        let Filter { sandbox, namespace, .. } = self.filter;
-        // A sandbox of another namespace must not end the search: `truncated` would reveal that its id exists.
+        let Filter { sandbox, namespace, reach, .. } = self.filter;
+        // A sandbox of another namespace or owner must not end the search: `truncated` would reveal that its id exists.
         let is_wanted = |(id, name): &(SandboxId, SandboxName)| {
             sandbox.as_ref() == Some(id) && namespace.as_ref().is_none_or(|wanted| *wanted == name.namespace)
         };
         // The `previous` of an event about a volume refers to that volume.
         event.header.previous == 0
+            && reach.includes(event.header.subject.owner.as_ref())
             && event.header.subject.volume.is_none()
             && event.header.subject.sandbox.as_ref().is_some_and(is_wanted)
     }
@@ -202,7 +203,10 @@ impl Searcher {
             }
             older => older?,
         };
-        for wire in older.events.into_iter().rev() {
+        let is_revealed = |wire: &v1::Event| {
+            filter.reveals(wire.owner.as_ref().map(|owner| owner.id.as_str()), wire.r#type())
+        };
+        for wire in older.events.into_iter().rev().filter(is_revealed) {
             if collected.is_full() {
                 return Ok(collected.end(true));
             }

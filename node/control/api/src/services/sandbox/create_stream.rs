@@ -291,7 +291,10 @@ impl Server {
         result: Result<v1::CreateSandboxResponse, Status>,
     ) -> Result<(), Status> {
         let result = match result {
-            Ok(created) => StreamedResult::Created(created),
+            Ok(created) => {
+                created.sandbox.iter().filter(|_| !created.duplicate).for_each(audit::log_create);
+                StreamedResult::Created(created)
+            }
             Err(status) if is_end(&status) => return Err(status),
             Err(status) => {
                 audit::log_if_refused(&status);

@@ -98,11 +98,13 @@ impl Api {
     ) -> Result<Option<v1::ExplainSandboxResponse>, Status> {
         let filter = match wanted {
             SandboxRef::Id { id, .. } => Filter {
+                reach: call.reach.clone(),
                 sandbox: Some(id.clone()),
                 namespace: call.scope().namespace().cloned(),
                 ..Filter::default()
             },
             SandboxRef::Name(name) => Filter {
+                reach: call.reach.clone(),
                 namespace: Some(name.namespace.clone()),
                 name: Some(name.name.clone()),
                 ..Filter::default()

@@ -6,7 +6,7 @@ use std::time::Duration;
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use sandkeeper_control_consensus::raft::while_leading;
-use sandkeeper_statemachine::{Actor, Revision, Sandbox, SandboxId, State};
+use sandkeeper_statemachine::{Actor, Reach, Revision, Sandbox, SandboxId, State};
 use tokio::time::{Instant, sleep};
 
 use crate::services::Api;
@@ -86,7 +86,13 @@ impl Api {
     /// Also returns whether the copy has failed.
     async fn copy_layer(&self, sandbox: Sandbox) -> (Sandbox, bool) {
         let deadline = Instant::now() + DEFAULT_CHECKPOINT_DEADLINE;
-        let call = Call { deadline, actor: Actor::Leader, forwarded: false, forwarded_for_user: false };
+        let call = Call {
+            deadline,
+            actor: Actor::Leader,
+            reach: Reach::default(),
+            forwarded: false,
+            forwarded_for_user: false,
+        };
         let result = self.keep_files(&sandbox, &call).await;
         // A start or a reset interrupts it.
         if let Err(status) = &result

@@ -8,13 +8,14 @@ use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use sandkeeper_control_consensus::raft::page_service::PageReader;
 use sandkeeper_proto::{Reason, v1};
-use sandkeeper_statemachine::SandboxId;
+use sandkeeper_statemachine::{Rejection, SandboxId};
 use tokio::runtime::Handle;
 use tokio::time::{Instant, timeout_at};
 use tonic::{Code, Status};
 
 use super::pages::PageToken;
 use super::scan::{self, PageById, PageByStart};
+use crate::services::call::Call;
 use crate::services::convert::sandbox::list::{Filter, checksum, page_size, start_order};
 use crate::services::status::{Problem, rejected, shutting_down};
 use crate::services::{Api, Read};
@@ -23,6 +24,36 @@ use crate::services::{Api, Read};
 const PEER_TIMEOUT: Duration = Duration::from_secs(3);
 
 impl Api {
+    /// Turns `mine` and the caller's reach into the fields `owner` and `include_unowned`, which another node can apply to a
+    /// later page.
+    pub(in crate::services) fn select_owner(
+        &self,
+        wire: &mut v1::ListSandboxesRequest,
+        call: &Call,
+    ) -> Result<(), Status> {
+        if std::mem::take(&mut wire.mine) {
+            let replica = self.parts().raft.replica();
+            let own = call
+                .actor
+                .principal()
+                .and_then(|principal| replica.look(|view| view.state.owner_of(principal)));
+            let rule = "needs a token or a certificate; a caller without one owns nothing";
+            own.ok_or_else(|| rejected(Rejection::invalid("mine", rule)))?.id().clone_into(&mut wire.owner);
+        }
+        match call.reach.limit() {
+            Some(own) if wire.owner.is_empty() => {
+                own.id().clone_into(&mut wire.owner);
+                wire.include_unowned = true;
+            }
+            Some(own) if wire.owner != own.id() => {
+                let why = "the namespace is private, so you can list only your own sandboxes".to_owned();
+                return Err(rejected(Rejection::PermissionDenied(why)));
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+
     /// Returns one page of a list.
     pub(in crate::services) async fn list_page(
         &self,

@@ -31,6 +31,7 @@ use super::convert::sandbox::target::only_sandbox_ref;
 use super::convert::sandbox::{self as convert, create, request as sandbox_request};
 use super::scope::Confined;
 use super::submit::Submission;
+use crate::access::audit;
 
 use super::status::{RpcResult, fault, rejected};
 use super::{Api, Read};
@@ -199,7 +200,9 @@ impl SandboxService for Api {
         let timer = self.parts().metrics.creates.start("batch");
         let created = self.create_batch(wire, call).await;
         timer.finish(created.as_ref().map(|response| response.duplicate));
-        created.map(Response::new)
+        let created = created?;
+        created.sandboxes.iter().filter(|_| !created.duplicate).for_each(audit::log_create);
+        Ok(Response::new(created))
     }
 
     async fn get_sandbox(
@@ -223,7 +226,8 @@ impl SandboxService for Api {
         &self,
         request: Request<v1::ListSandboxesRequest>,
     ) -> RpcResult<v1::ListSandboxesResponse> {
-        let Confined { call, wire } = Call::confined(request, DEFAULT_DEADLINE)?;
+        let Confined { call, mut wire } = Call::confined(request, DEFAULT_DEADLINE)?;
+        self.select_owner(&mut wire, &call)?;
         let mut page = self.list_page(wire, call.deadline).await?;
         call.scope().redact(&mut page.sandboxes);
         Ok(Response::new(page))

@@ -61,7 +61,7 @@ pub(super) async fn by_start(state: &State, filter: &Filter, order: &StartOrder,
     PageByStart { sandboxes: page.sandboxes, positions }
 }
 
-/// The caller sees the position at which a page ends, so it must not name a sandbox of another namespace. After such a
+/// The caller sees the position at which a page ends, so it must not name a sandbox of another namespace or owner. After such a
 /// sandbox, a page ends only where `gap` finds a neutral position between two candidates.
 async fn fill<'a, P: Clone + Sync>(
     state: &State,
@@ -81,11 +81,7 @@ async fn fill<'a, P: Clone + Sync>(
         if let Some((before, examined)) = previous
             && skipped >= MAX_SKIPPED
         {
-            page.next = if filter.includes_namespace(examined) {
-                Some(before.clone())
-            } else {
-                gap(before, position)
-            };
+            page.next = if filter.covers(examined) { Some(before.clone()) } else { gap(before, position) };
             if page.next.is_some() {
                 break;
             }

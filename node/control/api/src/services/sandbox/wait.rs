@@ -142,7 +142,9 @@ impl Api {
         let read = self.read(None, call.deadline).await?;
         let found = match call.scope().find(&read.state, &wanted) {
             Ok(found) => Some(found.clone()),
-            Err(_) if phases.contains(&v1::Phase::Gone) => terminating_sandbox(&read.state, &wanted).cloned(),
+            Err(_) if phases.contains(&v1::Phase::Gone) => terminating_sandbox(&read.state, &wanted)
+                .filter(|found| call.reach.includes(found.owner()))
+                .cloned(),
             Err(rejection) => return Err(rejected(&rejection)),
         };
         let Some(found) = found else {

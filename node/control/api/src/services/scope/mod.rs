@@ -1,4 +1,5 @@
-//! What a principal may see: its own namespace if it has one, and no environment values if it is a viewer.
+//! What a principal may see: its own namespace if it has one, only its own resources if that is private, and no
+//! environment values if it is a viewer.
 //!
 //! Every handler of a namespaced request starts with [`Call::confined`] or [`Namespaced::confine`].
 //! The decider confines commands once more.
@@ -10,14 +11,14 @@ mod tests;
 use std::time::Duration;
 
 use sandkeeper_proto::{Reason, v1};
-use sandkeeper_statemachine::{Actor, Label, Principal, Rejection, Role, Sandbox, SandboxRef, State};
+use sandkeeper_statemachine::{Actor, Label, Principal, Reach, Rejection, Role, Sandbox, SandboxRef, State};
 use sandkeeper_telemetry::trace::Span;
 use sandkeeper_transport::shares::Claim;
 use tonic::{Request, Status};
 
 pub(super) use self::requests::Namespaced;
 use super::call::Call;
-use super::convert::sandbox::target::find;
+use super::convert::sandbox::target::{find, not_found};
 use super::status::Problem;
 use crate::access::{Caller, audit};
 
@@ -25,6 +26,7 @@ use crate::access::{Caller, audit};
 #[derive(Clone, Debug, Default)]
 pub(super) struct Scope {
     namespace: Option<Label>,
+    reach: Reach,
     is_viewer: bool,
 }
 
@@ -56,11 +58,12 @@ impl Call {
     }
 
     pub(super) fn scope(&self) -> Scope {
-        Scope::for_actor(&self.actor)
+        Scope { reach: self.reach.clone(), ..Scope::for_actor(&self.actor) }
     }
 }
 
 impl Scope {
+    /// For commands. It reaches every owner, because the decider checks that.
     pub(super) fn for_actor(actor: &Actor) -> Self {
         actor.principal().map_or_else(Self::default, |principal| Self::for_principal(principal))
     }
@@ -68,7 +71,10 @@ impl Scope {
     /// For the handlers that need no [`Call`].
     pub(super) fn from_request<T>(request: &Request<T>) -> Self {
         match Caller::from_request(request) {
-            Caller::Client(principal) => Self::for_principal(&principal),
+            Caller::Client(principal) => Self {
+                reach: request.extensions().get().cloned().unwrap_or_default(),
+                ..Self::for_principal(&principal)
+            },
             Caller::Anonymous | Caller::Agent(_) | Caller::Node(_) => Self::default(),
         }
     }
@@ -76,12 +82,17 @@ impl Scope {
     fn for_principal(principal: &Principal) -> Self {
         // A gateway that names a namespace has the role `user`.
         let is_viewer = matches!(principal.role, Role::Viewer | Role::Gateway);
-        Self { namespace: principal.namespace.clone(), is_viewer }
+        Self { namespace: principal.namespace.clone(), reach: Reach::default(), is_viewer }
     }
 
     /// The only namespace that the caller may see, if there is such a limit.
     pub(super) fn namespace(&self) -> Option<&Label> {
         self.namespace.as_ref()
+    }
+
+    /// Whose resources the caller reaches there.
+    pub(super) fn reach(&self) -> &Reach {
+        &self.reach
     }
 
     /// The share that pays for the caller's streams. In an open cluster, callers without credentials are operators.
@@ -110,13 +121,15 @@ impl Scope {
         Err(Problem::new(Reason::PermissionDenied, text).with("namespace", own).status())
     }
 
-    /// Finds a sandbox. The id of another namespace's sandbox gives the error of an id that never existed.
+    /// Finds a sandbox. Another namespace's or owner's gives the error of one that never existed.
     pub(super) fn find<'a>(&self, state: &'a State, wanted: &SandboxRef) -> Result<&'a Sandbox, Rejection> {
         let found = find(state, wanted)?;
         audit::note(|subject| subject.sandbox(&found.id, &found.spec.name));
-        if self.namespace().is_some_and(|own| *own != found.spec.name.namespace) {
+        if self.namespace().is_some_and(|own| *own != found.spec.name.namespace)
+            || !self.reach.includes(found.owner())
+        {
             audit::note(|subject| subject.is_hidden = true);
-            return Err(Rejection::SandboxNotFound(found.id.to_string()));
+            return Err(not_found(wanted));
         }
         sandkeeper_control_leader::traces::set_sandbox(&Span::current(), found);
         Ok(found)

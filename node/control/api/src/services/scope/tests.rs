@@ -3,7 +3,7 @@ use sandkeeper_statemachine::{SandboxName, Shortage};
 use super::*;
 
 fn user() -> Scope {
-    Scope { namespace: Some("own".parse().unwrap()), is_viewer: false }
+    Scope { reach: Reach::default(), namespace: Some("own".parse().unwrap()), is_viewer: false }
 }
 
 #[test]

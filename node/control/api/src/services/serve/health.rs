@@ -29,7 +29,7 @@ pub const PUBLIC_SERVICES: [&str; 13] = [
     "sandkeeper.v1.SshKeyService",
 ];
 /// The public services that were added later.
-const LATER_SERVICES: [&str; 10] = [
+const LATER_SERVICES: [&str; 13] = [
     "sandkeeper.v1.BlobService",
     "sandkeeper.v1.ImageService",
     "sandkeeper.v1.BuildService",
@@ -40,6 +40,9 @@ const LATER_SERVICES: [&str; 10] = [
     "sandkeeper.v1.MultiplexService",
     "sandkeeper.v1.StoreRelayService",
     "sandkeeper.v1.ActivityService",
+    "sandkeeper.v1.LoginService",
+    "sandkeeper.v1.IssuerService",
+    "sandkeeper.v1.OwnerService",
 ];
 
 /// The peer protocol, which reflection omits.

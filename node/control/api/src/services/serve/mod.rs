@@ -29,9 +29,12 @@ use sandkeeper_proto::v1::egress_service_server::EgressServiceServer;
 use sandkeeper_proto::v1::file_service_server::FileServiceServer;
 use sandkeeper_proto::v1::fleet_service_server::FleetServiceServer;
 use sandkeeper_proto::v1::image_service_server::ImageServiceServer;
+use sandkeeper_proto::v1::issuer_service_server::IssuerServiceServer;
 use sandkeeper_proto::v1::job_service_server::JobServiceServer;
+use sandkeeper_proto::v1::login_service_server::LoginServiceServer;
 use sandkeeper_proto::v1::multiplex_service_server::MultiplexServiceServer;
 use sandkeeper_proto::v1::namespace_service_server::NamespaceServiceServer;
+use sandkeeper_proto::v1::owner_service_server::OwnerServiceServer;
 use sandkeeper_proto::v1::process_service_server::ProcessServiceServer;
 use sandkeeper_proto::v1::sandbox_service_server::SandboxServiceServer;
 use sandkeeper_proto::v1::secret_service_server::SecretServiceServer;
@@ -108,6 +111,7 @@ pub async fn serve_with_runtime<A: AgentService>(
     let fatal = api.parts().raft.local().fatal.clone();
     tasks.spawn(fatal.essential("the health report", report_health(api.clone(), reporter, stop.clone())));
     tasks.spawn(fatal.essential("the API's cleanup", api.clone().sweep()));
+    tasks.spawn(fatal.essential("the record of token uses", api.clone().record_uses()));
     tasks.spawn(fatal.essential("the job runner", api.clone().run_jobs()));
     tasks.spawn(fatal.essential("the copies of layers", api.clone().copy_layers()));
     let reflection = || {
@@ -156,6 +160,9 @@ pub async fn serve_with_runtime<A: AgentService>(
         .add_service(TemplateServiceServer::new(api.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES))
         .add_service(SshKeyServiceServer::new(api.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES))
         .add_service(NamespaceServiceServer::new(api.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES))
+        .add_service(LoginServiceServer::new(api.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES))
+        .add_service(IssuerServiceServer::new(api.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES))
+        .add_service(OwnerServiceServer::new(api.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES))
         .add_service(SecretServiceServer::new(api.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES))
         .add_service(EgressServiceServer::new(api.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES))
         .add_service(JobServiceServer::new(api.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES))

@@ -26,6 +26,14 @@ pub(super) struct Trail {
     had_host_network: bool,
 }
 
+/// Whose a sandbox was at its end.
+struct Past {
+    id: SandboxId,
+    namespace: Label,
+    /// The id of its owner.
+    owner: Option<String>,
+}
+
 impl Trail {
     /// Another node trusts this one, so it gets the id of the sandbox that was checked here.
     pub(super) fn target(&self) -> v1::SandboxRef {
@@ -84,10 +92,13 @@ impl Api {
                 (sandbox.id.clone(), sandbox.spec.name.namespace.clone())
             }
             Err(unknown) => {
-                let past = self.last_owner(&state, wanted, call).await?;
-                let visible =
-                    past.filter(|(_, namespace)| scope.namespace().is_none_or(|own| own == namespace));
-                visible.ok_or_else(|| rejected(unknown))?
+                let is_visible = |past: &Past| {
+                    scope.namespace().is_none_or(|own| *own == past.namespace)
+                        && call.reach.includes_id(past.owner.as_deref())
+                };
+                let past = self.last_seen(&state, wanted, call).await?.filter(is_visible);
+                let past = past.ok_or_else(|| rejected(unknown))?;
+                (past.id, past.namespace)
             }
         };
 
@@ -111,18 +122,23 @@ impl Api {
         Ok(Trail { state, id, namespace, agents, had_host_network })
     }
 
-    /// A sandbox's id and its last namespace. A claim moves a warm instance, so an earlier namespace proves nothing.
-    async fn last_owner(
+    /// A claim moves a warm instance, and a transfer any sandbox, so an earlier namespace or owner proves nothing.
+    async fn last_seen(
         &self,
         state: &State,
         wanted: SandboxRef,
         call: &Call,
-    ) -> Result<Option<(SandboxId, Label)>, Status> {
+    ) -> Result<Option<Past>, Status> {
         let id = match wanted {
             SandboxRef::Id { id, .. } => Some(id),
             SandboxRef::Name(name) => {
-                let filter =
-                    Filter { namespace: Some(name.namespace), name: Some(name.name), ..Filter::default() };
+                let reach = call.reach.clone();
+                let filter = Filter {
+                    namespace: Some(name.namespace),
+                    name: Some(name.name),
+                    reach,
+                    ..Filter::default()
+                };
                 self.last_events(state, filter, 1, call)
                     .await?
                     .pop()
@@ -131,15 +147,18 @@ impl Api {
         };
         let Some(id) = id else { return Ok(None) };
         if let Some(sandbox) = state.sandbox(&id) {
-            return Ok(Some((id, sandbox.spec.name.namespace.clone())));
+            let owner = sandbox.owner().map(|owner| owner.id().to_owned());
+            return Ok(Some(Past { id, namespace: sandbox.spec.name.namespace.clone(), owner }));
         }
         let filter =
             Filter { sandbox: Some(id.clone()), types: vec![EventType::SandboxRemoved], ..Filter::default() };
-        Ok(self
-            .last_events(state, filter, 1, call)
-            .await?
-            .pop()
-            .and_then(|event| Some((id, event.namespace.parse().ok()?))))
+        Ok(self.last_events(state, filter, 1, call).await?.pop().and_then(|event| {
+            Some(Past {
+                id,
+                namespace: event.namespace.parse().ok()?,
+                owner: event.owner.map(|owner| owner.id),
+            })
+        }))
     }
 
     async fn last_events(

@@ -46,7 +46,8 @@ impl Api {
         let mut sandbox = call.scope().find(&state, wanted).map_err(rejected)?.clone();
         let mut shortage = None;
         loop {
-            let wakes = enters && !call.forwarded && sandbox.wakes_on_use();
+            let wakes =
+                enters && !call.forwarded && sandbox.wakes_on_use() && !is_offboarded(&sandbox, &state);
             let is_resuming = enters && sandbox.status.suspension == Some(Suspension::Resuming);
             if !(wakes || is_resuming || matches!(sandbox.status.phase, Phase::Pending | Phase::Allocated)) {
                 return Ok(Located { state, sandbox });
@@ -79,7 +80,11 @@ impl Api {
         };
         (sandbox.idle_policy().is_some() || resumes_automatically(sandbox))
             && failure_of(refusal).kind() == v1::TunnelFailureKind::NotRunning
-            && self.parts().raft.replica().look(|view| view.state.sandbox(&sandbox.id).is_some_and(is_asleep))
+            && self.parts().raft.replica().look(|view| {
+                view.state
+                    .sandbox(&sandbox.id)
+                    .is_some_and(|now| is_asleep(now) && !is_offboarded(now, &view.state))
+            })
     }
 
     /// Resumes the sandbox if it is suspended under a task that has just started. The task may have arrived between the
@@ -188,6 +193,11 @@ impl Api {
         let check = |view: &View| view.state.sandbox(&sandbox.id).is_none_or(is_newer).then_some(());
         self.parts().waiters.until(&sandbox.id, self.parts().raft.replica(), deadline, check).await.is_some()
     }
+}
+
+/// The sandbox of an offboarded person never wakes by itself, because anybody may use its public ports.
+fn is_offboarded(sandbox: &Sandbox, state: &State) -> bool {
+    sandbox.owner().is_some_and(|owner| state.blocked_since(owner).is_some())
 }
 
 fn resumes_automatically(sandbox: &Sandbox) -> bool {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use sandkeeper_control_consensus::replica::View;
 use sandkeeper_control_leader::sessions::VolumeActivity;
 use sandkeeper_proto::v1;
-use sandkeeper_statemachine::{Phase, Sandbox, State, Volume, VolumeSnapshot};
+use sandkeeper_statemachine::{Phase, Reach, Sandbox, State, Volume, VolumeSnapshot};
 
 use crate::services::Api;
 use crate::services::convert::volume as convert;
@@ -20,8 +20,19 @@ impl Api {
         reported.unwrap_or_default()
     }
 
-    pub(in crate::services) fn describe_volume(&self, volume: &Volume, state: &State) -> v1::Volume {
-        let wire = convert::volume(volume, state);
+    pub(in crate::services) fn describe_volume(
+        &self,
+        volume: &Volume,
+        state: &State,
+        reach: &Reach,
+    ) -> v1::Volume {
+        let mut wire = convert::volume(volume, state);
+        // Anybody may mount a volume that has no owner.
+        let holder = volume.holder.as_ref().and_then(|id| state.sandbox(id));
+        if !reach.includes(holder.and_then(Sandbox::owner)) {
+            wire.holder.clear();
+            wire.holder_id.clear();
+        }
         let activity = self.activity_of(volume);
         let used_bytes = activity.used_bytes.unwrap_or(wire.used_bytes).min(wire.size_bytes);
         v1::Volume { used_bytes, transfer: activity.transfer, ..wire }

@@ -7,7 +7,7 @@ pub(super) mod verify;
 
 use sandkeeper_proto::v1::volume_service_server::VolumeService;
 use sandkeeper_proto::{Reason, v1};
-use sandkeeper_statemachine::{Outcome, Rejection, Volume};
+use sandkeeper_statemachine::{Actor, Outcome, Rejection, Volume};
 use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 use verify::ResultStream;
@@ -26,8 +26,9 @@ type Changed = (Option<v1::ResponseHeader>, Option<v1::Volume>);
 
 impl Api {
     async fn change_volume(&self, Submission { request, deadline }: Submission) -> Result<Changed, Status> {
+        let actor = request.actor.clone();
         match self.submit(request, deadline).await? {
-            Outcome::Volume(volume) => self.current_volume(&volume, deadline).await,
+            Outcome::Volume(volume) => self.current_volume(&volume, &actor, deadline).await,
             Outcome::Done => {
                 let text = "the request was already applied, and its volume has since been deleted";
                 Err(Problem::new(Reason::VolumeNotFound, text).status())
@@ -37,11 +38,18 @@ impl Api {
     }
 
     /// The volume in this replica, once the replica has applied the command that returned `changed`.
-    async fn current_volume(&self, changed: &Volume, deadline: Instant) -> Result<Changed, Status> {
+    async fn current_volume(
+        &self,
+        changed: &Volume,
+        actor: &Actor,
+        deadline: Instant,
+    ) -> Result<Changed, Status> {
         let reached = self.parts().raft.replica().wait_revision(changed.revision, deadline);
         let reached = self.unless_stopped(reached).await?;
         let view = reached.map_err(|error| status::wait(error, changed.revision).status())?;
-        let volume = self.describe_volume(view.state.volume(&changed.id).unwrap_or(changed), &view.state);
+        let reach = actor.principal().map_or_default(|principal| view.state.reach_of(principal));
+        let volume =
+            self.describe_volume(view.state.volume(&changed.id).unwrap_or(changed), &view.state, &reach);
         Ok((Some(self.header_written(view.revision())), Some(volume)))
     }
 }
@@ -64,8 +72,9 @@ impl VolumeService for Api {
         let name = convert::only_volume_ref(request.r#ref.as_ref()).map_err(rejected)?;
         let read = self.read(request.read, call.deadline).await?;
         let volume =
-            read.state.volume_named(&name).ok_or_else(|| rejected(Rejection::VolumeNotFound(name)))?;
-        let volume = Some(self.describe_volume(volume, &read.state));
+            read.state.volume_named(&name).filter(|volume| call.reach.includes(volume.owner.as_ref()));
+        let volume = volume.ok_or_else(|| rejected(Rejection::VolumeNotFound(name)))?;
+        let volume = Some(self.describe_volume(volume, &read.state, &call.reach));
         Ok(Response::new(v1::GetVolumeResponse { header: Some(self.header(&read)), volume }))
     }
 
@@ -76,8 +85,9 @@ impl VolumeService for Api {
         let Confined { call, wire } = Call::confined(request, DEFAULT_DEADLINE)?;
         let query = VolumeQuery::decode(&wire).map_err(rejected)?;
         let read = self.read(wire.read, call.deadline).await?;
-        let Page { items: volumes, next_token: next_page_token } =
-            query.page(&read.state).map(|volume| self.describe_volume(volume, &read.state));
+        let Page { items: volumes, next_token: next_page_token } = query
+            .page(&read.state, &call.reach)
+            .map(|volume| self.describe_volume(volume, &read.state, &call.reach));
         Ok(Response::new(v1::ListVolumesResponse {
             header: Some(self.header(&read)),
             volumes,
@@ -111,7 +121,7 @@ impl VolumeService for Api {
         if !request.no_wait {
             self.until_recorded(&requested, call.deadline).await?;
         }
-        let (header, volume) = self.current_volume(&requested, call.deadline).await?;
+        let (header, volume) = self.current_volume(&requested, &call.actor, call.deadline).await?;
         Ok(Response::new(v1::CheckpointVolumeResponse { header, volume }))
     }
 
@@ -146,7 +156,7 @@ impl VolumeService for Api {
         let query = SnapshotQuery::decode(&wire).map_err(rejected)?;
         let read = self.read(wire.read, call.deadline).await?;
         let Page { items: snapshots, next_token: next_page_token } =
-            query.page(&read.state).map(|snapshot| self.describe_snapshot(snapshot));
+            query.page(&read.state, &call.reach).map(|snapshot| self.describe_snapshot(snapshot));
         let header = Some(self.header(&read));
         Ok(Response::new(v1::ListVolumeSnapshotsResponse { header, snapshots, next_page_token }))
     }

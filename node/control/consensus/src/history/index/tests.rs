@@ -17,8 +17,12 @@ fn event(number: u8) -> Event {
         namespace: "default".parse().unwrap(),
         name: format!("n{}", number % 3).parse().unwrap(),
     };
-    let subject =
-        Subject { volume: None, sandbox: Some((id(number), name)), agent: Some("a1".parse().unwrap()) };
+    let subject = Subject {
+        owner: None,
+        volume: None,
+        sandbox: Some((id(number), name)),
+        agent: Some("a1".parse().unwrap()),
+    };
     let header = Header {
         cause: None,
         actor: Actor::Leader,

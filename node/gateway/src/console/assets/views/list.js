@@ -3,7 +3,7 @@
 /** @import { Session } from "../session.js" */
 /** @import { ClusterEvent, Sandbox, SandboxPage } from "../types.js" */
 import { h, update } from "../dom.js";
-import { age, message, number, words } from "../format.js";
+import { age, message, number, ownerName, words } from "../format.js";
 import { listLink, sandboxLink } from "../links.js";
 import { Repeater } from "../tasks.js";
 import {
@@ -87,13 +87,14 @@ export function listPage(session, query, signal) {
 
     /** @param {AbortSignal} run */
     const load = async (run) => {
-        const { namespace, phase, agent_id, selector } = applied;
+        const { namespace, phase, agent_id, selector, mine } = applied;
         const page_token = tokens.at(-1) ?? "";
         const wanted = {
             namespace: namespace || "*",
             phase,
             agent_id,
             selector,
+            mine: mine === "true" || "",
             page_token,
             page_size: BATCH_SIZE,
         };
@@ -175,6 +176,7 @@ function filterForm(query, withNamespace) {
     const phases = Object.keys(PHASES).map((phase) =>
         h("option", { value: phase, selected: phase === query.get("phase") }, words(phase)),
     );
+    const mine = h("option", { value: "true", selected: query.get("mine") === "true" }, "Mine");
     return h(
         "form",
         { class: "filters", role: "search" },
@@ -182,6 +184,7 @@ function filterForm(query, withNamespace) {
         field("Phase", h("select", { name: "phase" }, h("option", { value: "" }, "All"), phases)),
         withNamespace && field("Namespace", text("namespace", "All")),
         field("Agent", text("agent_id", "All")),
+        field("Owner", h("select", { name: "mine" }, h("option", { value: "" }, "All"), mine)),
         field("Labels", text("selector", "A selector, such as team=web")),
     );
 }
@@ -209,6 +212,7 @@ function sandboxTable(sandboxes, withNamespace) {
         ],
         ["Agent", ({ agent_id }) => agent_id || "–", "optional"],
         ["Labels", ({ labels }) => chips(ofUser(labels)), "wrap optional"],
+        sandboxes.some(({ owner }) => owner) && ["Owner", ({ owner }) => ownerName(owner) || "–", "optional"],
         ["Age", ({ create_time }) => age(create_time), "number"],
     ]);
 }

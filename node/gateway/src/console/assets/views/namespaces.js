@@ -17,7 +17,11 @@ export const namespacesPage = ({ api }, signal) =>
         columns: [
             [
                 "Name",
-                ({ name, quota }) => [rowName(name), quota.inherited && muted(" · default quota")],
+                (namespace) => [
+                    rowName(namespace.name),
+                    namespace.private && muted(" · private"),
+                    namespace.quota.inherited && muted(" · default quota"),
+                ],
                 "wrap",
             ],
             ["Sandboxes", ({ quota }) => usage(quota.sandboxes, number), "number"],

@@ -2,7 +2,7 @@
 
 /** @import { Session } from "../session.js" */
 import { h, update } from "../dom.js";
-import { words } from "../format.js";
+import { ownerName, words } from "../format.js";
 import { currentRoute } from "../links.js";
 import { problemsOf } from "../problems.js";
 import { badge, button, muted } from "../widgets.js";
@@ -39,7 +39,9 @@ export function shell(session, signOut, signal) {
     const connection = h("span", { role: "status", "aria-label": "Connection" });
     const problems = h("section", { class: "problems", "aria-label": "Problems", "aria-live": "polite" });
     const content = h("div", { class: "page", tabindex: -1 });
-    const rights = identity.namespace ? `${identity.role} in ${identity.namespace}` : identity.role;
+    const name = identity.signed_in ? ownerName(identity.owner) : identity.name;
+    const role = identity.namespace ? `${identity.role} in ${identity.namespace}` : identity.role;
+    const rights = identity.expires_soon ? `${role} · expires within a week` : role;
     document.body.replaceChildren(
         h(
             "header",
@@ -55,7 +57,7 @@ export function shell(session, signOut, signal) {
                 "div",
                 { class: "account" },
                 connection,
-                h("span", { class: "optional" }, identity.name, muted(` · ${rights}`)),
+                h("span", { class: "optional" }, name, muted(` · ${rights}`)),
                 button("Sign out", signOut),
             ),
         ),

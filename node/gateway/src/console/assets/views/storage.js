@@ -3,7 +3,7 @@
 /** @import { Session } from "../session.js" */
 /** @import { Image, Volume } from "../types.js" */
 import { h } from "../dom.js";
-import { age, bytes, words } from "../format.js";
+import { age, bytes, ownerName, words } from "../format.js";
 import { sandboxLink } from "../links.js";
 import { digest, muted, rowName } from "../widgets.js";
 import { collectionPage } from "./collection.js";
@@ -38,6 +38,7 @@ export const volumesPage = ({ api, seesFleet }, signal) =>
             ["Name", ({ name }) => rowName(name), "wrap"],
             seesFleet && ["Namespace", ({ namespace }) => namespace, "optional"],
             ["Kind", ({ kind }) => words(kind ?? ""), "optional"],
+            ["Owner", ({ owner }) => ownerName(owner) || "–", "optional"],
             [
                 "Sandbox",
                 ({ holder, holder_id }) => (holder ? h("a", { href: sandboxLink(holder_id) }, holder) : "–"),

@@ -35,8 +35,15 @@ export function tokensPage({ api, identity }, signal) {
             ["Role", ({ role }) => role],
             ["Namespace", ({ namespace }) => namespace || "–", "optional"],
             ["Grants", ({ grants }) => grants.join(", ").replaceAll("_", "-") || "–", "optional"],
-            ["State", ({ state }) => badge(state === "active" ? "good" : "neutral", words(state))],
+            [
+                "State",
+                ({ state, expires_soon }) =>
+                    expires_soon
+                        ? badge("warning", "Expires soon")
+                        : badge(state === "active" ? "good" : "neutral", words(state)),
+            ],
             ["Expires", ({ expire_time }) => (expire_time ? clock(expire_time) : "Never"), "optional"],
+            ["Last used", ({ last_use_time }) => (last_use_time ? `${age(last_use_time)} ago` : "–"), "optional"],
             ["Age", ({ create_time }) => age(create_time), "number optional"],
             ["", ({ name }) => h("button", { class: "link danger", value: name }, "Revoke")],
         ],

@@ -5,7 +5,7 @@
 /** @import { Column } from "../widgets.js" */
 import { MAX_SERIES, stackedColumns } from "../chart.js";
 import { h, update } from "../dom.js";
-import { amount, message, number } from "../format.js";
+import { amount, message, number, ownerName } from "../format.js";
 import { Repeater } from "../tasks.js";
 import { empty, field, rowName, table } from "../widgets.js";
 
@@ -66,6 +66,7 @@ const sum = (records, { key, unit }) => records.reduce((total, record) => total 
 export function usagePage({ api, seesFleet }, signal) {
     const periods = choice(Object.keys(PERIODS));
     const measures = choice(MEASURES.map(({ title }) => title));
+    const grouping = choice(["Namespace", "Owner"]);
     const search = h("input", { type: "search", placeholder: "All" });
     const error = h("p", { class: "error", role: "alert" });
     const [chart, rows] = [h("div", {}, empty("Loading…")), h("div")];
@@ -77,7 +78,9 @@ export function usagePage({ api, seesFleet }, signal) {
         if (!loaded) return;
         const { period, report } = loaded;
         const [measure, wanted] = [MEASURES[measures.selectedIndex], search.value.trim().toLowerCase()];
-        const groups = largestFirst(report.records, measure).filter(([name]) => name.includes(wanted));
+        const groups = largestFirst(report.records, measure).filter(([name]) =>
+            name.toLowerCase().includes(wanted),
+        );
         chart.replaceChildren(
             groups.length ? chartOf(groups, period, measure) : empty("No usage in this period."),
         );
@@ -93,7 +96,9 @@ export function usagePage({ api, seesFleet }, signal) {
     const load = async (run) => {
         const period = PERIODS[periods.value]();
         const [since, until] = [utc(period.start), period.end > Date.now() ? "" : utc(period.end)];
-        const query = { namespace: "*", since, until, step: period.step === HOUR ? "hour" : "day" };
+        const step = period.step === HOUR ? "hour" : "day";
+        const by_owner = grouping.value === "Owner" || "";
+        const query = { namespace: "*", since, until, step, by_owner };
         /** @param {string} page_token @returns {Promise<UsageReport>} */
         const read = (page_token) => api.call("usage", { query: { ...query, page_token }, signal: run });
         let report = await read("");
@@ -111,11 +116,12 @@ export function usagePage({ api, seesFleet }, signal) {
         update(error, message(why));
     };
     const loader = new Repeater(load, { pause: PAUSE, signal, failed });
-    periods.addEventListener("change", () => loader.restart());
+    for (const control of [periods, grouping]) control.addEventListener("change", () => loader.restart());
     for (const control of [measures, search]) control.addEventListener("input", draw);
     const fields = [
         field("Period", periods),
         field("Measure", measures),
+        field("Group by", grouping),
         seesFleet && field("Namespace", search),
     ];
     const filters = h("div", { class: "filters", role: "search" }, fields);
@@ -125,9 +131,11 @@ export function usagePage({ api, seesFleet }, signal) {
     ];
 }
 
-/** The records of each namespace. @param {UsageRecord[]} records @param {Shown} measure */
+/** The records of each namespace or owner. @param {UsageRecord[]} records @param {Shown} measure */
 function largestFirst(records, measure) {
-    const groups = [...Map.groupBy(records, ({ namespace }) => namespace)];
+    /** @param {UsageRecord} record */
+    const nameOf = ({ namespace, owner }) => (owner ? `${namespace} / ${ownerName(owner)}` : namespace);
+    const groups = [...Map.groupBy(records, nameOf)];
     return groups.sort(([, a], [, b]) => sum(b, measure) - sum(a, measure));
 }
 
@@ -159,5 +167,6 @@ function tableOf(groups, chosen) {
         ([, records]) => amount(sum(records, measure)),
         measure === chosen ? "number" : "number optional",
     ]);
-    return table(groups, ([name]) => name, [["Namespace", ([name]) => rowName(name), "wrap"], ...amounts]);
+    const title = groups[0][1][0].owner ? "Namespace and owner" : "Namespace";
+    return table(groups, ([name]) => name, [[title, ([name]) => rowName(name), "wrap"], ...amounts]);
 }

@@ -3,6 +3,7 @@
 mod create;
 mod file;
 mod join;
+mod print;
 mod rotate;
 
 use clap::{Args, Subcommand};
@@ -17,7 +18,8 @@ use crate::target::RequestId;
 
 /// Create, list, rotate and revoke tokens
 ///
-/// Only admins manage tokens. In an open cluster, so can any caller without credentials, except for join tokens.
+/// Only admins manage tokens. In an open cluster, so can any caller without credentials, except for join tokens. Anybody
+/// can print their own.
 #[derive(Args, Debug)]
 #[command(after_help = "Examples:\n  sandkeeper token create ci --role user -n builds --ttl 30d\n  \
     sandkeeper token join --role agent\n  sandkeeper token list\n  sandkeeper token rotate ci\n  \
@@ -37,6 +39,7 @@ enum TokenCommand {
         after_help = "Examples:\n  sandkeeper token list\n  sandkeeper token list -o json | jq -r .tokens[].name"
     )]
     List,
+    Print(print::PrintArgs),
     Rotate(rotate::RotateArgs),
     /// Revoke a token
     ///
@@ -56,8 +59,14 @@ pub async fn run(args: TokenArgs, context: &Context) -> Result<(), CliError> {
     match args.command {
         TokenCommand::Create(args) => create::run(args, context).await,
         TokenCommand::Join(args) => join::run(args, context).await,
+        TokenCommand::Print(args) => print::run(&args, context).await,
         TokenCommand::List => {
             let response = context.client.list_tokens(context.read()).await?;
+            let expiring = response.tokens.iter().filter(|token| token.expires_soon);
+            let expiring: Vec<_> = expiring.map(|token| token.name.as_str()).collect();
+            if !expiring.is_empty() {
+                output::warning(&format!("these tokens expire within a week: {}", expiring.join(", ")));
+            }
             context.output.response(&response, |response| rows(&response.tokens, unix_time::now_nanos()))
         }
         TokenCommand::Revoke { name, .. } | TokenCommand::Rotate(rotate::RotateArgs { name, .. }) if is_token(&name) => Err(CliError::Usage(
@@ -93,10 +102,11 @@ fn rows(tokens: &[v1::Token], now: i64) -> String {
             human::until(token.expire_time, now),
             uses,
             rotation(token, now),
+            human::ago(token.last_use_time, now),
         ]
     };
     output::table(
-        &["NAME", "ROLE", "NAMESPACE", "GRANTS", "STATE", "AGE", "EXPIRES", "USES", "ROTATED"],
+        &["NAME", "ROLE", "NAMESPACE", "GRANTS", "STATE", "AGE", "EXPIRES", "USES", "ROTATED", "LAST USED"],
         tokens.iter().map(row),
     )
 }
@@ -135,9 +145,9 @@ mod tests {
             ..Default::default()
         };
         insta::assert_snapshot!(rows(&[user, join], 0), @r"
-        NAME     ROLE         NAMESPACE   GRANTS               STATE    AGE   EXPIRES   USES        ROTATED
-        ci       user         builds      host-ports,process   active   -     never     -           -
-        join-1   join-agent   -           -                    used     -     in 30s    1/1 by a1   -
+        NAME     ROLE         NAMESPACE   GRANTS               STATE    AGE   EXPIRES   USES        ROTATED   LAST USED
+        ci       user         builds      host-ports,process   active   -     never     -           -         -
+        join-1   join-agent   -           -                    used     -     in 30s    1/1 by a1   -         -
         ");
     }
 }

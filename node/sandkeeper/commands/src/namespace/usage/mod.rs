@@ -35,6 +35,9 @@ pub struct UsageArgs {
     /// Show a row for each hour or day [default: one row for each namespace]
     #[arg(long, value_enum)]
     step: Option<Step>,
+    /// Show a row for each owner. What has no owner is left out
+    #[arg(long)]
+    by_owner: bool,
 }
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
@@ -65,11 +68,12 @@ pub async fn run(args: &UsageArgs, context: &Context) -> Result<(), CliError> {
         step: step.into(),
         read: Some(context.read()),
         page_token: String::new(),
+        by_owner: args.by_owner,
     };
     let usage = context.client.get_usage(request).await?;
     if context.globals().output == Format::Csv {
         output::note(report::coverage(&usage));
-        return output::text(&report::csv(&usage.records));
+        return output::text(&report::csv(&usage.records, args.by_owner));
     }
     context.output.response(&usage, |usage| report::table(usage, args.step.is_some()))
 }

@@ -1,7 +1,7 @@
 //! Usage as a table and as CSV.
 
 use jiff::Timestamp;
-use sandkeeper_cli_base::output;
+use sandkeeper_cli_base::{human, output};
 use sandkeeper_client::v1;
 
 const GIB: f64 = 1024.0 * 1024.0 * 1024.0;
@@ -24,27 +24,40 @@ pub fn table(usage: &v1::GetUsageResponse, with_start: bool) -> String {
     let mut header = vec!["NAMESPACE"];
     header.extend(with_start.then_some("START"));
     header.extend(["SANDBOX HOURS", "CPU HOURS", "MEMORY GIB-HOURS", "STORAGE GIB-HOURS"]);
+    header.extend(usage.records.iter().any(|record| record.owner.is_some()).then_some("OWNER"));
     let amount =
         |hours: f64| if hours > 0.0 && hours < 0.001 { "<0.001".to_owned() } else { format!("{hours:.3}") };
     let row = |record: &v1::UsageRecord| {
         let mut row = vec![record.namespace.clone()];
         row.extend(with_start.then(|| time(record.start_time)));
         row.extend(hours(record).map(amount));
+        row.extend(record.owner.as_ref().map(|owner| human::owner(Some(owner))));
         row
     };
     format!("{}\n\n{}", output::table(&header, usage.records.iter().map(row)), coverage(usage))
 }
 
-/// A header, and a line for each record. No field needs quotes, because a namespace is a DNS label.
-pub fn csv(records: &[v1::UsageRecord]) -> String {
+/// A header, and a line for each record. A namespace needs no quotes, because it is a DNS label.
+pub fn csv(records: &[v1::UsageRecord], by_owner: bool) -> String {
     let line = |record: &v1::UsageRecord| {
         let v1::UsageRecord { namespace, start_time, end_time, .. } = record;
         let mark = if spreadsheets_convert(namespace) { "'" } else { "" };
         let amounts = hours(record).map(|hours| format!("{hours:.9}")).join(",");
-        format!("{mark}{namespace},{},{},{amounts}", time(*start_time), time(*end_time))
+        let owner = record
+            .owner
+            .as_ref()
+            .map_or_default(|owner| format!(",{},{}", cell(&owner.id), cell(&owner.name)));
+        format!("{mark}{namespace},{},{},{amounts}{owner}", time(*start_time), time(*end_time))
     };
     let header = "namespace,start_time,end_time,sandbox_hours,cpu_hours,memory_gib_hours,storage_gib_hours";
-    std::iter::once(header.to_owned()).chain(records.iter().map(line)).collect::<Vec<_>>().join("\n")
+    let header = format!("{header}{}", if by_owner { ",owner_id,owner_name" } else { "" });
+    std::iter::once(header).chain(records.iter().map(line)).collect::<Vec<_>>().join("\n")
+}
+
+/// Any text as a field that a spreadsheet does not evaluate.
+fn cell(text: &str) -> String {
+    let mark = if !text.is_empty() && spreadsheets_convert(text) { "'" } else { "" };
+    format!("\"{mark}{}\"", text.replace('"', "\"\""))
 }
 
 /// Whether a spreadsheet may read the name as a formula, a number, a date or a boolean. Quotes do not prevent that.

@@ -39,6 +39,8 @@ fn operator(grants: Grants) -> Principal {
         namespace: None,
         grants,
         on_behalf_of: None,
+        subject: None,
+        acts_for: None,
     }
 }
 

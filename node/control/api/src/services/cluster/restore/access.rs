@@ -24,7 +24,8 @@ pub(super) fn list(state: &State, restored: Timestamp, has_certificate: bool, fi
             let scope = token.spec.namespace.as_ref().map_or_default(|namespace| format!(" in {namespace}"));
             let detail =
                 format!("role {}{scope}{}", token.spec.role.as_str(), grants_text(token.spec.grants));
-            add("token", token.spec.name.to_string(), &detail);
+            let subject = token.subject().map_or_default(|subject| format!(", login of {subject}"));
+            add("token", token.spec.name.to_string(), &format!("{detail}{subject}"));
         }
     }
     for key in state.ssh_keys(None, None, state.last_time()).filter(|key| key.created <= restored) {
@@ -33,6 +34,11 @@ pub(super) fn list(state: &State, restored: Timestamp, has_certificate: bool, fi
             key.public.id().to_string(),
             &format!("logs in to {}{}", key.namespace, grants_text(key.grants)),
         );
+    }
+    for issuer in state.issuers() {
+        let detail =
+            format!("its subjects can sign in, even those offboarded after the backup: {}", issuer.url);
+        add("issuer", issuer.name.to_string(), &detail);
     }
     for secret in state.all_secrets().filter(|secret| secret.updated <= restored) {
         add(

@@ -18,6 +18,7 @@ use sandkeeper_vocabulary::nanos::HOUR;
 use super::durations::{nanos_of, nanos_or};
 use super::sandbox::create;
 use super::{Fields, Retention};
+use crate::services::convert::access;
 
 const DEFAULT_RETENTION: i64 = HOUR;
 const VERDICTS: [(Verdict, v1::JobStatus); 5] = [
@@ -183,6 +184,7 @@ pub(crate) fn job(job: &Job, state: &State) -> v1::Job {
     let attachment = job.note.as_ref().map(|note| &note.attachment);
     let wire = v1::Job {
         job_id: job.id.to_string(),
+        owner: job.owner.as_ref().map(access::owner),
         namespace: job.name.namespace.to_string(),
         create_time: job.created.0,
         expire_time: job.expires().map_or(0, |time| time.0),

@@ -64,6 +64,7 @@ pub(in crate::services::convert) fn decode(
             name: fields.label("name", &wire.name),
         },
         template: SharedSpec {
+            owner: None,
             image: wire.image,
             command: wire.command,
             args: wire.args,

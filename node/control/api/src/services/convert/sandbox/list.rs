@@ -6,7 +6,7 @@ use prost::Message;
 use sandkeeper_proto::v1;
 use sandkeeper_statemachine::limits::MAX_LABELS;
 use sandkeeper_statemachine::{
-    AgentId, Facet, Label, Phase, Rejection, Sandbox, Search, StartOrder, StartPosition,
+    AgentId, Facet, Label, Owner, Phase, Rejection, Sandbox, Search, StartOrder, StartPosition,
 };
 use sandkeeper_syntax::selector::{Selector, Term, Test};
 
@@ -34,6 +34,8 @@ pub(crate) struct Filter {
     agent: Option<AgentId>,
     include_warm: bool,
     template: Option<String>,
+    owner: Option<Owner>,
+    include_unowned: bool,
 }
 
 impl Filter {
@@ -47,6 +49,7 @@ impl Filter {
         let agent = fields.optional("agent_id", &wire.agent_id);
         let phases = phases(&mut fields, &wire.phases);
         let selector = fields.optional("selector", &wire.selector).unwrap_or_default();
+        let owner = fields.optional("owner", &wire.owner);
         let size = wire.page_size;
         fields.require(
             size <= MAX_PAGE_SIZE,
@@ -63,18 +66,23 @@ impl Filter {
             phases,
             agent,
             include_warm: wire.include_warm,
+            owner,
+            include_unowned: wire.include_unowned,
         })
     }
 
-    /// Whether the list covers a sandbox's namespace.
-    pub(crate) fn includes_namespace(&self, sandbox: &Sandbox) -> bool {
-        self.namespace.as_ref().is_none_or(|namespace| *namespace == sandbox.spec.name.namespace)
+    /// Whether the list covers a sandbox's namespace and owner.
+    pub(crate) fn covers(&self, sandbox: &Sandbox) -> bool {
+        let has_owner =
+            |wanted: &Owner| sandbox.owner().map_or(self.include_unowned, |owner| owner.is(wanted));
+        self.owner.as_ref().is_none_or(has_owner)
+            && self.namespace.as_ref().is_none_or(|namespace| *namespace == sandbox.spec.name.namespace)
     }
 
     /// Whether the filter selects a sandbox.
     pub(crate) fn matches(&self, sandbox: &Sandbox) -> bool {
         let status = &sandbox.status;
-        self.includes_namespace(sandbox)
+        self.covers(sandbox)
             && (self.phases.is_empty() || self.phases.contains(&phase(sandbox)))
             && (self.include_warm || !sandbox.spec.template.is_warm())
             && self.agent.as_ref().is_none_or(|agent| sandbox.current_agent() == Some(agent))

@@ -22,6 +22,7 @@ use sandkeeper_statemachine::{
 use sandkeeper_transport::address::join_host_port;
 
 use super::{Fields, volume};
+use crate::services::convert::access;
 
 /// Decodes a list of phases, and records invalid ones in `fields`.
 pub(super) fn phases(fields: &mut Fields, wire: &[i32]) -> Vec<v1::Phase> {
@@ -284,6 +285,7 @@ fn names(secrets: Option<&TextMap>) -> Vec<String> {
 fn from_spec(id: &SandboxId, spec: &SandboxSpec, created: Timestamp) -> v1::Sandbox {
     let lifecycle = &spec.lifecycle;
     v1::Sandbox {
+        owner: spec.template.owner.as_ref().map(access::owner),
         sandbox_id: id.to_string(),
         namespace: spec.name.namespace.to_string(),
         name: spec.name.name.to_string(),

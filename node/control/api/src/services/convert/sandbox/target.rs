@@ -67,12 +67,17 @@ pub(crate) fn agent_id(fields: &mut Fields, text: &str) -> Option<AgentId> {
 /// # Errors
 /// If it is not in the state.
 pub(crate) fn find<'a>(state: &'a State, wanted: &SandboxRef) -> Result<&'a Sandbox, Rejection> {
-    match wanted {
-        SandboxRef::Id { id, .. } => {
-            state.sandbox(id).ok_or_else(|| Rejection::SandboxNotFound(id.to_string()))
-        }
-        SandboxRef::Name(name) => {
-            state.sandbox_named(name).ok_or_else(|| Rejection::SandboxNotFound(name.to_string()))
-        }
-    }
+    let found = match wanted {
+        SandboxRef::Id { id, .. } => state.sandbox(id),
+        SandboxRef::Name(name) => state.sandbox_named(name),
+    };
+    found.ok_or_else(|| not_found(wanted))
+}
+
+/// The error for a sandbox that does not exist. It repeats only what the caller has sent.
+pub(crate) fn not_found(wanted: &SandboxRef) -> Rejection {
+    Rejection::SandboxNotFound(match wanted {
+        SandboxRef::Id { id, .. } => id.to_string(),
+        SandboxRef::Name(name) => name.to_string(),
+    })
 }

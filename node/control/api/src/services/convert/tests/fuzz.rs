@@ -190,8 +190,14 @@ fn fuzz_read_requests() {
     let state = world().state;
     fuzz!("lists, filters and exec tasks", samples, |bytes: &[u8]| {
         converts(bytes, |wire| list::Filter::decode(&wire))
-            | converts(bytes, |wire| VolumeQuery::decode(&wire).map(|query| query.page(&state)))
-            | converts(bytes, |wire| SnapshotQuery::decode(&wire).map(|query| query.page(&state)))
+            | converts(bytes, |wire| {
+                VolumeQuery::decode(&wire)
+                    .map(|query| query.page(&state, &sandkeeper_statemachine::Reach::default()))
+            })
+            | converts(bytes, |wire| {
+                SnapshotQuery::decode(&wire)
+                    .map(|query| query.page(&state, &sandkeeper_statemachine::Reach::default()))
+            })
             | converts(bytes, |wire| event::Filter::for_list(Some(&wire)))
             | converts(bytes, |wire| sandbox_request::wait(&wire))
             | converts(bytes, |wire| exec::exec_task(Some(wire)))

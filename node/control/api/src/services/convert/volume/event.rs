@@ -56,6 +56,23 @@ pub(in crate::services::convert) fn describe(event: &Event, wire: &mut v1::Event
     }
 }
 
+/// Adds the volume or snapshot that has changed its owner, if the event is about one.
+pub(crate) fn describe_transfer(event: &Event, wire: &mut v1::Event) {
+    let Some(subject) = event.header.subject.volume.as_deref() else { return };
+    let owner = wire.owner.clone();
+    let revision = wire.revision;
+    wire.namespace = subject.namespace().to_string();
+    wire.changed = vec!["owner".to_owned()];
+    match subject {
+        VolumeSubject::Volume(id, name) => {
+            wire.volume = Some(v1::Volume { owner, revision, ..named_volume(*id, name) })
+        }
+        VolumeSubject::Snapshot(id, name) => {
+            wire.volume_snapshot = Some(v1::VolumeSnapshot { owner, revision, ..named_snapshot(*id, name) });
+        }
+    }
+}
+
 fn changed_volume(mut volume: v1::Volume, event: &VolumeEvent, wire: &mut v1::Event) -> v1::Volume {
     match event {
         VolumeEvent::Created { size_bytes, snapshot, head, .. } => {

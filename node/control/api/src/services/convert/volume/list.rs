@@ -2,8 +2,8 @@
 
 use sandkeeper_proto::v1;
 use sandkeeper_statemachine::{
-    AgentId, Label, Rejection, SnapshotName, State, Timestamp, Volume, VolumeKey, VolumeKind, VolumeName,
-    VolumeSnapshot,
+    AgentId, Label, Reach, Rejection, SnapshotName, State, Timestamp, Volume, VolumeKey, VolumeKind,
+    VolumeName, VolumeSnapshot,
 };
 
 use crate::services::convert::Fields;
@@ -32,21 +32,32 @@ impl VolumeQuery {
         fields.done().map(|()| Self { paging, agent, named_only: wire.named_only })
     }
 
-    pub(crate) fn page<'a>(&self, state: &'a State) -> Page<&'a Volume> {
+    pub(crate) fn page<'a>(&self, state: &'a State, reach: &Reach) -> Page<&'a Volume> {
         let paging = &self.paging;
         let token = |last: &&Volume| format!("{}/{}", last.name, last.created.0);
         let in_namespace = |volume: &&Volume| paging.includes(&volume.name.namespace);
+        // The token of a page names a volume that was examined, so those of others are skipped before that.
+        let is_reached = |volume: &&Volume| reach.includes(volume.owner.as_ref());
         let is_wanted = |volume: &&Volume| !self.named_only || volume.name.kind == VolumeKind::Named;
         let Some(agent) = &self.agent else {
             let start = paging.start(|namespace, base| {
                 (VolumeName { namespace, base, kind: VolumeKind::Named }, Timestamp(i64::MIN))
             });
-            return paging.scan(state.volumes_from(start).take_while(in_namespace), is_wanted, token);
+            return paging.scan(
+                state.volumes_from(start).take_while(in_namespace).filter(is_reached),
+                is_wanted,
+                token,
+            );
         };
         let key = |volume: &&Volume| (volume.name.clone(), volume.created);
         let is_next = |volume: &&Volume| paging.after.as_ref().is_none_or(|after| *after < key(volume));
-        let mut pinned: Vec<_> =
-            state.volumes_pinned_to(agent).filter(in_namespace).filter(is_wanted).filter(is_next).collect();
+        let mut pinned: Vec<_> = state
+            .volumes_pinned_to(agent)
+            .filter(in_namespace)
+            .filter(is_reached)
+            .filter(is_wanted)
+            .filter(is_next)
+            .collect();
         pinned.sort_by_cached_key(key);
         paging.cut(pinned.into_iter(), token)
     }
@@ -70,15 +81,17 @@ impl SnapshotQuery {
         fields.done().map(|()| Self { paging, name })
     }
 
-    pub(crate) fn page<'a>(&self, state: &'a State) -> Page<&'a VolumeSnapshot> {
+    pub(crate) fn page<'a>(&self, state: &'a State, reach: &Reach) -> Page<&'a VolumeSnapshot> {
+        let is_reached = |snapshot: &&VolumeSnapshot| reach.includes(snapshot.owner.as_ref());
         if let Some(name) = self.exact_name().filter(|_| self.paging.after.is_none()) {
-            let items = state.volume_snapshot_named(&name).into_iter().collect();
+            let items = state.volume_snapshot_named(&name).filter(is_reached).into_iter().collect();
             return Page { items, next_token: String::new() };
         }
         let start = self.paging.start(|namespace, name| SnapshotName { namespace, name });
         let snapshots = state
             .volume_snapshots_from(start)
             .take_while(|snapshot| self.paging.includes(&snapshot.name.namespace))
+            .filter(is_reached)
             .filter(|snapshot| self.name.as_ref().is_none_or(|name| *name == snapshot.name.name));
         self.paging.cut(snapshots, |last| last.name.to_string())
     }
@@ -141,7 +154,10 @@ mod tests {
                 page_token,
                 ..Default::default()
             };
-            VolumeQuery::decode(&wire).unwrap().page(&world.state).map(|volume| volume.name.short())
+            VolumeQuery::decode(&wire)
+                .unwrap()
+                .page(&world.state, &Reach::default())
+                .map(|volume| volume.name.short())
         });
         assert_eq!(names, ["0", "z"]);
     }
@@ -160,7 +176,10 @@ mod tests {
                     page_token,
                     ..Default::default()
                 };
-                VolumeQuery::decode(&wire).unwrap().page(&world.state).map(|volume| volume.name.short())
+                VolumeQuery::decode(&wire)
+                    .unwrap()
+                    .page(&world.state, &Reach::default())
+                    .map(|volume| volume.name.short())
             })
         };
         for size in 0..4 {
@@ -182,7 +201,7 @@ mod tests {
                     v1::ListVolumeSnapshotsRequest { namespace, name, page_size: 1, page_token, read: None };
                 SnapshotQuery::decode(&wire)
                     .unwrap()
-                    .page(&world.state)
+                    .page(&world.state, &Reach::default())
                     .map(|snapshot| snapshot.name.to_string())
             })
         };

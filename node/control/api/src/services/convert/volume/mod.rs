@@ -4,6 +4,7 @@ pub(super) mod event;
 pub(crate) mod list;
 pub(crate) mod request;
 
+use crate::services::convert::access;
 use sandkeeper_control_wire::{checkpoint, stored, volume_kind};
 use sandkeeper_proto::v1;
 use sandkeeper_statemachine::{
@@ -31,6 +32,7 @@ pub(crate) fn named_volume(id: VolumeId, name: &VolumeName) -> v1::Volume {
 pub fn volume(volume: &Volume, state: &State) -> v1::Volume {
     let holder = volume.holder.as_ref().and_then(|id| state.sandbox(id));
     v1::Volume {
+        owner: volume.owner.as_ref().map(access::owner),
         size_bytes: volume.size_bytes,
         used_bytes: volume.head.as_ref().map_or(0, |head| head.used_bytes),
         create_timestamp: volume.created.0,
@@ -91,6 +93,7 @@ pub(super) fn with_origin(
 pub fn snapshot(snapshot: &VolumeSnapshot) -> v1::VolumeSnapshot {
     let named = named_snapshot(snapshot.id, &snapshot.name);
     v1::VolumeSnapshot {
+        owner: snapshot.owner.as_ref().map(access::owner),
         create_timestamp: snapshot.created.0,
         ready: snapshot.ready,
         damage: text(snapshot.damage.as_ref().map(|damage| &damage.reason)),

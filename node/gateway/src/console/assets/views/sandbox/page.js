@@ -4,7 +4,7 @@
 /** @import { ClusterEvent, Explanation, Sandbox } from "../../types.js" */
 import { sandboxPath } from "../../api.js";
 import { h, update } from "../../dom.js";
-import { age, bytes, clock, commandLine, cpus, message, number } from "../../format.js";
+import { age, bytes, clock, commandLine, cpus, message, number, ownerName } from "../../format.js";
 import { currentRoute, listLink, sandboxLink } from "../../links.js";
 import { Repeater } from "../../tasks.js";
 import { card, chips, definitions, digest, empty, lines, muted, phaseBadge } from "../../widgets.js";
@@ -108,6 +108,7 @@ function detailsOf(sandbox) {
     return definitions([
         ["ID", h("code", {}, sandbox.id)],
         ["Namespace", sandbox.namespace],
+        ["Owner", sandbox.owner && h("span", { title: sandbox.owner.id }, ownerName(sandbox.owner))],
         ["Agent", agent_id && h("a", { href: listLink({ agent_id }) }, agent_id)],
         ["Template", sandbox.template && `${sandbox.template}${sandbox.warm ? " (warm instance)" : ""}`],
         ["Image", sandbox.image],
