@@ -274,7 +274,7 @@ const TEST_ARROWS: [(&str, &[&str]); 12] = [
 ];
 
 /// All that the program has on macOS and Windows. None of them is a server, or a part of one.
-const CLIENT_CRATES: [&str; 20] = [
+const CLIENT_CRATES: [&str; 21] = [
     "archive",
     "async",
     "cli-base",
@@ -285,6 +285,7 @@ const CLIENT_CRATES: [&str; 20] = [
     "image-format",
     "macros",
     "mcp",
+    "oidc",
     "pki",
     "problems",
     "proto",

@@ -1,7 +1,7 @@
 //! Bounds the rate of events from each address.
 
 use std::collections::HashMap;
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::num::NonZeroU32;
 use std::time::Duration;
 
@@ -10,6 +10,14 @@ use tokio::time::Instant;
 
 /// The most addresses that a [`Rate`] remembers.
 const MAX_ADDRESSES: usize = 65_536;
+
+/// An IPv4 address, or the /64 of an IPv6 address, since one machine may have all of that.
+pub(crate) fn client_of(remote: SocketAddr) -> IpAddr {
+    match remote.ip().to_canonical() {
+        IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() & !u128::from(u64::MAX)).into(),
+        address @ IpAddr::V4(_) => address,
+    }
+}
 
 /// Admits `count` events of each address at once, and as many again in each period.
 pub(crate) struct Rate {

@@ -13,12 +13,12 @@ use tokio::time::timeout;
 
 use crate::error::ApiError;
 use crate::gateway::Gateway;
+use crate::rate::client_of;
 use crate::request::extract::{Json, Query};
 use crate::rest::call::NoQuery;
 use crate::rest::json::owner::Owner;
 use crate::rest::json::values::Time;
 use crate::rest::operation::{Operation, operations};
-use crate::server::client_of;
 use crate::telemetry::audit;
 use crate::tokens::providers::failure;
 

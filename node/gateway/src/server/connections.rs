@@ -4,7 +4,7 @@
 //! the client that has the most. Slow clients therefore cannot lock others out.
 
 use std::collections::HashMap;
-use std::net::{IpAddr, Ipv6Addr, SocketAddr};
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -12,6 +12,8 @@ use parking_lot::Mutex;
 use prometheus_client::metrics::gauge::Gauge;
 use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
+
+use crate::rate::client_of;
 
 /// The time from connecting to the end of the first request's headers, including the TLS handshake.
 pub(super) const FIRST_REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
@@ -147,14 +149,6 @@ impl Table {
         if let Some(connection) = self.open.remove(&id) {
             connection.evicted.cancel();
         }
-    }
-}
-
-/// An IPv4 address, or the /64 of an IPv6 address, since one machine may have all of that.
-pub(crate) fn client_of(remote: SocketAddr) -> IpAddr {
-    match remote.ip().to_canonical() {
-        IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() & !u128::from(u64::MAX)).into(),
-        address @ IpAddr::V4(_) => address,
     }
 }
 

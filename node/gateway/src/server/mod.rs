@@ -31,7 +31,6 @@ use tokio::net::TcpListener;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-pub(crate) use self::connections::client_of;
 use self::connections::{Connection, Connections, FIRST_REQUEST_TIMEOUT};
 pub use self::monitor::Monitor;
 use self::request_head::Explained;

@@ -15,8 +15,7 @@ use super::config::SshConfig;
 use super::limits::{Slot, Slots};
 use crate::cache::Cache;
 use crate::gateway::Gateway;
-use crate::rate::Rate;
-use crate::server::client_of;
+use crate::rate::{Rate, client_of};
 
 /// The most connections that have not logged in yet, from one address and in total.
 const MAX_HANDSHAKES_PER_ADDRESS: usize = 64;

@@ -40,7 +40,7 @@ impl From<ClientError> for CliError {
 impl From<JwtLoginError> for CliError {
     fn from(error: JwtLoginError) -> Self {
         match error {
-            JwtLoginError::Client(error) => Self::Client(error),
+            JwtLoginError::Client(error) => Self::of_sign_in(error),
             error => Self::Usage(error.to_string()),
         }
     }
@@ -65,6 +65,18 @@ impl From<io::Error> for CliError {
 }
 
 impl CliError {
+    /// The error of a sign-in. The usual advice for a refusal is about tokens, and does not fit.
+    pub fn of_sign_in(error: ClientError) -> Self {
+        match error.code() {
+            Some(Code::Unauthenticated | Code::PermissionDenied)
+                if !error.known_reason().is_tls_mismatch() =>
+            {
+                Self::Failed(anyhow::anyhow!("{error}"))
+            }
+            _ => Self::Client(error),
+        }
+    }
+
     /// The text for standard error, with advice where there is any.
     pub fn message(&self) -> Option<String> {
         match self {

@@ -92,7 +92,7 @@ impl Renewal {
     async fn take_turn(&mut self) -> Result<()> {
         let mut locked = try_blocking(Contexts::lock).await??;
         let saved = self.own_context(&mut locked)?;
-        let (Some(token), Some(login)) = (saved.token.clone(), saved.login.clone()) else { return Ok(()) };
+        let Some((token, login)) = saved.token.clone().zip(saved.login.clone()) else { return Ok(()) };
         let has_changed = token != self.token || login.renew_time != self.login.renew_time;
         self.adopt(token, login)?;
         // Another command has had its turn since this one read the context.

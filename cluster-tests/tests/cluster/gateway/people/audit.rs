@@ -33,6 +33,8 @@ async fn each_change_is_logged_with_its_principal_and_address() {
         assert!(line.contains("remote=\"127.0.0.1:"), "{line}");
     }
     logged(|| cluster.log_of(0), "action=sign-in, outcome=allowed").await;
+    let history = cluster.cli("history --access").await;
+    assert!(history.contains("corp:id-boss") && history.contains("corp:id-ann"), "{history}");
     assert!(!cluster.log_of(0).contains(&boss));
 }
 

@@ -228,7 +228,8 @@ async fn every_operation_requires_a_token(http: &Http) {
     let document = anonymous.get("/openapi.json").await.json(200);
     let paths = document["paths"].as_object().unwrap();
     assert!(paths.contains_key(SANDBOXES));
-    for (path, operations) in paths {
+    // A sign-in is how a caller gets its token.
+    for (path, operations) in paths.iter().filter(|(path, _)| !path.starts_with("/v1/login")) {
         // Each parameter's name is also a valid value.
         let path = path.replace(['{', '}'], "");
         for method in operations.as_object().unwrap().keys() {

@@ -27,11 +27,10 @@ const EGRESS_EVENTS: [v1::EventType; 5] = [
     v1::EventType::EgressPolicyDeleted,
     v1::EventType::EgressAuthoritySet,
 ];
-const PEOPLE_EVENTS: [v1::EventType; 7] = [
+const PEOPLE_EVENTS: [v1::EventType; 6] = [
     v1::EventType::IssuerSet,
     v1::EventType::IssuerDeleted,
     v1::EventType::SignedIn,
-    v1::EventType::OwnerChanged,
     v1::EventType::OwnerOffboarded,
     v1::EventType::OwnerUnblocked,
     v1::EventType::PrivacySet,
@@ -59,7 +58,7 @@ pub struct HistoryArgs {
     /// Show every volume that has had this name, such as data or dev.home
     #[arg(long, value_name = "NAME", conflicts_with_all = ["name", "sandbox_id", "agent"])]
     volume: Option<String>,
-    /// Show sign-ins, and the changes to tokens, issuers, owners, revocations, quotas, SSH keys, secrets, egress policies and
+    /// Show sign-ins, offboardings, and the changes to tokens, issuers, revocations, quotas, SSH keys, secrets, egress policies and
     /// the cluster's security
     #[arg(long, conflicts_with_all = ["name", "sandbox_id", "agent", "volume"])]
     access: bool,

@@ -120,7 +120,7 @@ async fn no_rpc_and_no_route_shows_or_changes_what_a_colleague_owns() {
     cluster.cli(&format!("namespace set {NAMESPACE} --private")).await;
     cluster.wait_identical().await;
     let before = owners_records(&cluster, &victim).await;
-    assert_eq!(before.1.len(), 5);
+    assert_eq!(before.1.len(), 6);
 
     Box::pin(routes::probe(&gateways, &colleague, &names, &markers)).await;
     // These come last, because they create sandboxes under names that the owner's have had.

@@ -16,6 +16,7 @@ const ENTRIES: &str = "cluster-tests/tests/cluster/security/namespaces/colleague
 /// The name of the colleague's own sandbox and volume.
 const OWN: &str = "colleagues-own";
 const ENVD_PORT: u16 = 49_983;
+const WEB_PORT: u16 = 8_080;
 
 /// Values for the placeholders of requests.
 type Placeholders = BTreeMap<&'static str, String>;
@@ -24,14 +25,18 @@ type Placeholders = BTreeMap<&'static str, String>;
 pub struct Names {
     used: Placeholders,
     unused: Placeholders,
+    /// The id of the owner's sandbox that has [`WEB_PORT`].
+    web: String,
 }
 
 impl Names {
-    /// Also submits a program to Judge0's API, where it waits for an agent.
+    /// Also creates a sandbox with a port, and submits a program to Judge0's API, where it waits for an agent.
     pub async fn of(cluster: &Cluster, owner: &Http, (used, unused): &(Values, Values)) -> Self {
         cluster.cli(&format!("template create judge -n {NAMESPACE} --image image --pool nowhere")).await;
         let program = json!({"language_id": 46, "source_code": "victim-value"});
         let submission = owner.post("/judge0/submissions", &program).await.json(201);
+        let web = json!({"name": "web", "image": "image", "mode": "strong", "exposed_ports": [WEB_PORT]});
+        let web = owner.post("/v1/sandboxes", &web).await.json(201)["id"].as_str().unwrap().to_owned();
         let volumes = owner.get("/volumes").await.json(200);
         let placeholders = |values: &Values, submission: &str, volume_id: &str| {
             Placeholders::from([
@@ -46,6 +51,7 @@ impl Names {
         };
         let nothing = Uuid::new_v4();
         Self {
+            web,
             used: placeholders(
                 used,
                 submission["token"].as_str().unwrap(),
@@ -56,7 +62,7 @@ impl Names {
     }
 
     pub fn markers(&self) -> Vec<String> {
-        self.used.values().cloned().collect()
+        self.used.values().chain([&self.web]).cloned().collect()
     }
 }
 
@@ -212,7 +218,8 @@ pub async fn probe(gateways: &Gateways, token: &str, names: &Names, markers: &Ma
         "routes.txt lacks these entries, or has other statuses:\n{}",
         problems.join("\n")
     );
-    assert_eq!(colleague.send("GET", "/", Some(8_080), "", &names.used).await, 403);
+    let web = Placeholders::from([("{sandbox_id}", names.web.clone())]);
+    assert_eq!(colleague.send("GET", "/", Some(WEB_PORT), "", &web).await, 404);
     let signed = "?path=/etc/hostname&signature=v1_absent";
     assert_eq!(colleague.send("GET", "/files", None, signed, &names.used).await, 401);
 }

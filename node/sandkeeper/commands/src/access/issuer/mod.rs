@@ -2,9 +2,10 @@
 
 mod rule;
 
-use std::path::PathBuf;
+use std::path::Path;
 use std::time::Duration;
 
+use anyhow::ensure;
 use clap::{Args, Subcommand};
 use sandkeeper_cli_base::blocking::blocking_or_fail;
 use sandkeeper_cli_base::context::Context;
@@ -143,7 +144,13 @@ impl Settings {
 async fn read(path: Option<String>) -> Result<Option<String>, CliError> {
     match path {
         Some(path) if !path.is_empty() => {
-            blocking_or_fail(move || text_file::read(&PathBuf::from(path), MAX_FILE_BYTES)).await.map(Some)
+            let read = move || {
+                let text = text_file::read(Path::new(&path), MAX_FILE_BYTES)?;
+                // A failed download must not count as the empty value that restores the default.
+                ensure!(!text.trim().is_empty(), "{path} is empty");
+                Ok(text)
+            };
+            blocking_or_fail(read).await.map(Some)
         }
         unset_or_empty => Ok(unset_or_empty),
     }

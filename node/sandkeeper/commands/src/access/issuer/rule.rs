@@ -1,5 +1,6 @@
 //! The text form of an issuer's rule: `CLAIM=PATTERN [&& …] => ROLE [namespace=NAME] [grant=GRANT]…`.
 
+use sandkeeper_cli_base::parse::ParseError;
 use sandkeeper_cli_base::roles;
 use sandkeeper_client::v1;
 
@@ -13,7 +14,7 @@ const GRANTS: [v1::Grant; 5] = [
     v1::Grant::Devices,
 ];
 
-pub(super) fn parse(text: &str) -> Result<v1::ClaimRule, String> {
+pub(super) fn parse(text: &str) -> Result<v1::ClaimRule, ParseError> {
     let (conditions, rights) =
         text.rsplit_once("=>").ok_or(format!("expected CONDITIONS => RIGHTS, {EXAMPLE}"))?;
     let conditions = conditions.split("&&").map(condition).collect::<Result<_, _>>()?;
@@ -37,7 +38,8 @@ pub(super) fn parse(text: &str) -> Result<v1::ClaimRule, String> {
             _ => {
                 return Err(format!(
                     "expected one namespace=NAME and any grant=GRANT after the role, {EXAMPLE}"
-                ));
+                )
+                .into());
             }
         }
     }

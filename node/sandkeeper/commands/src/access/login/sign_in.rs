@@ -100,7 +100,8 @@ async fn exchange(
     namespace: String,
 ) -> Result<&mut SavedLogin, CliError> {
     let context = Context::new(globals.clone())?;
-    let response = context.client.sign_in(v1::SignInRequest { jwt, namespace, ..Default::default() }).await?;
+    let request = v1::SignInRequest { jwt, namespace, ..Default::default() };
+    let response = context.client.sign_in(request).await.map_err(CliError::of_sign_in)?;
     let login = SavedLogin::new(&response);
     globals.credentials.set_token(response.token);
     Ok(globals.credentials.login.insert(login))
