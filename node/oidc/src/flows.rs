@@ -147,7 +147,7 @@ impl Flows {
         let request = client
             .exchange_code(AuthorizationCode::new(code.to_owned()))
             .set_pkce_verifier(PkceCodeVerifier::new(verifier.to_owned()));
-        tokens(request.request_async(&self.http()).await.map_err(explain)?)
+        tokens(&request.request_async(&self.http()).await.map_err(explain)?)
     }
 
     /// Begins a sign-in with a device code.
@@ -163,7 +163,9 @@ impl Flows {
     pub async fn await_device(&self, authorization: &DeviceAuthorization) -> Result<Tokens, ProviderError> {
         let timeout = authorization.0.expires_in().min(DEVICE_TIMEOUT);
         let request = self.client.exchange_device_access_token(&authorization.0);
-        tokens(request.request_async(&self.http(), tokio::time::sleep, Some(timeout)).await.map_err(explain)?)
+        tokens(
+            &request.request_async(&self.http(), tokio::time::sleep, Some(timeout)).await.map_err(explain)?,
+        )
     }
 
     /// Gets a new ID token. The provider may replace the refresh token, and end the session if the old one is used again.
@@ -176,7 +178,7 @@ impl Flows {
             {
                 Err(ProviderError::unreachable(self.client.token_uri().as_str(), response))
             }
-            refreshed => tokens(refreshed.map_err(explain)?),
+            refreshed => tokens(&refreshed.map_err(explain)?),
         }
     }
 
@@ -202,7 +204,7 @@ fn redirect(uri: &str) -> Result<RedirectUrl, ProviderError> {
         .map_err(|error| ProviderError::Refused(format!("invalid redirect URI: {error}")))
 }
 
-fn tokens(response: Response) -> Result<Tokens, ProviderError> {
+fn tokens(response: &Response) -> Result<Tokens, ProviderError> {
     let id_token = response.extra_fields().id_token.clone();
     Ok(Tokens {
         id_token: id_token.ok_or_else(|| {

@@ -1,5 +1,6 @@
 //! Reaches a provider, and reads its metadata and keys. Nothing that it sends is trusted to be small or printable.
 
+use std::fmt::Display;
 use std::net::IpAddr;
 use std::time::Duration;
 
@@ -39,7 +40,7 @@ pub enum ProviderError {
 }
 
 impl ProviderError {
-    pub(crate) fn unreachable(url: impl ToString, why: impl ToString) -> Self {
+    pub(crate) fn unreachable(url: impl Display, why: impl Display) -> Self {
         Self::Unreachable { url: quoted(&url.to_string()), why: quoted(&why.to_string()) }
     }
 }

@@ -136,7 +136,7 @@ impl Handler {
     ) -> Result<User, LoginRefusal> {
         let selected = BoxName::from_user_name(user_name)?;
         let key = match registration {
-            Ok(Registration::Known(key)) => key,
+            Ok(Registration::Known(key)) => *key,
             Ok(Registration::Open) => Box::pin(self.logins.sign_up(&public_key, self.remote)).await?,
             Ok(Registration::Denied) => return Err(LoginRefusal::NotRegistered),
             Err(error) => {

@@ -51,7 +51,7 @@ pub(super) struct Logins {
 /// What the cluster knows about a key.
 #[derive(Clone)]
 pub(super) enum Registration {
-    Known(v1::SshKey),
+    Known(Box<v1::SshKey>),
     /// The key is unknown or unverified, and may sign up.
     Open,
     Denied,
@@ -162,7 +162,7 @@ impl Logins {
     async fn resolve(&self, client: &Client, public_key: &str) -> Result<Registration, ClientError> {
         let request = v1::ResolveSshKeyRequest { public_key: public_key.to_owned(), read: None };
         match client.resolve_ssh_key(request).await {
-            Ok(response) => Ok(response.key.map_or(Registration::Denied, Registration::Known)),
+            Ok(response) => Ok(response.key.map(Box::new).map_or(Registration::Denied, Registration::Known)),
             Err(error) => match error.code() {
                 Some(Code::NotFound) => Ok(self.unknown()),
                 Some(Code::InvalidArgument | Code::FailedPrecondition) => Ok(Registration::Denied),

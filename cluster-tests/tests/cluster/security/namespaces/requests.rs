@@ -202,9 +202,11 @@ const PROGRAM: [&str; 7] = ["image", "command", "args", "working_dir", "path", "
 
 /// Panics for a text field that is not listed, so that a new one cannot escape the test.
 fn named_by(field: &FieldDescriptor) -> Option<Named> {
+    // A sign-in depends only on its JWT.
+    if field.parent_message().name() == "SignInRequest" {
+        return None;
+    }
     Some(match (field.parent_message().name(), field.name()) {
-        // A sign-in depends only on its JWT.
-        ("SignInRequest", _) => return None,
         (_, "namespace") => Named::Namespace,
         ("ListSandboxesRequest", "owner") => Named::Owner,
         (_, "sandbox_id") => Named::SandboxId,

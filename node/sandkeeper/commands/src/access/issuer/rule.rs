@@ -26,7 +26,7 @@ pub(super) fn parse(text: &str) -> Result<v1::ClaimRule, ParseError> {
     for word in words {
         match word.split_once('=') {
             Some(("namespace", name)) if rule.namespace.is_empty() && !name.is_empty() => {
-                rule.namespace = name.to_owned()
+                name.clone_into(&mut rule.namespace);
             }
             Some(("grant", name)) => {
                 let grant = GRANTS.into_iter().find(|grant| grant_name(*grant) == name);
