@@ -4,7 +4,7 @@ use std::fs;
 
 use cluster_tests::{Process, eventually, run_command};
 use futures::{StreamExt as _, stream};
-use sandkeeper_client::{Code, v1};
+use sandkeeper_client::Code;
 use serde_json::json;
 
 use super::issuer::{Issuer, exchange};
@@ -53,20 +53,19 @@ async fn a_bad_jwt_is_refused_with_its_reason_and_logged() {
     assert_eq!(me["owner"], json!({"id": "corp:id-ann", "name": "ann@example.com"}));
 }
 
+/// A control node's own limit is higher than a busy machine can exceed.
 #[tokio::test(flavor = "multi_thread")]
-async fn the_exchange_has_a_rate_limit() {
+async fn a_gateway_limits_the_rate_of_sign_ins() {
     let cluster = start(1).await;
-    let raw = cluster.raw(0);
-    let attempt = async |_| {
-        let request = v1::SignInRequest { jwt: "x".into(), ..Default::default() };
-        let mut logins = v1::login_service_client::LoginServiceClient::new(raw.transport());
-        logins.sign_in(request).await.unwrap_err().code()
-    };
+    let gateways = Gateways::start(&cluster, 1).await;
+    let http = gateways.http(0).without_token();
+    let attempt = async |_| http.post("/v1/login", &json!({})).await.status;
     eventually("a flood is limited", || async {
-        let codes: Vec<_> = stream::iter(0..1_000).map(attempt).buffer_unordered(64).collect().await;
-        codes.contains(&Code::ResourceExhausted).then_some(()).ok_or_else(|| format!("{:?}", codes[0]))
+        let statuses: Vec<_> = stream::iter(0..500).map(attempt).buffer_unordered(16).collect().await;
+        statuses.contains(&429).then_some(()).ok_or_else(|| statuses[0].to_string())
     })
     .await;
+    gateways.http(0).get("/v1/whoami").await.json(200);
 }
 
 #[tokio::test(flavor = "multi_thread")]

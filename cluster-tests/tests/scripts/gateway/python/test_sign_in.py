@@ -32,6 +32,14 @@ def admin(tmp_path):
     yield machine
     machine.run("issuer remove corp")
 
+    # The next test needs the agent's slots.
+    def sandboxes():
+        return json.loads(machine.run("list -o json")).get("sandboxes", [])
+
+    for sandbox in sandboxes():
+        machine.run(f"terminate {sandbox['name']}")
+    wait_for(lambda: not sandboxes())
+
 
 @pytest.fixture
 def new_page(browser):  # noqa: F811
