@@ -12,7 +12,7 @@ use prost::Message;
 use prost_types::field_descriptor_proto::Type;
 use prost_types::{EnumDescriptorProto, FileDescriptorSet};
 
-const FILES: [&str; 34] = [
+const FILES: [&str; 35] = [
     "sandkeeper/v1/options.proto",
     "sandkeeper/v1/common.proto",
     "sandkeeper/v1/task.proto",
@@ -39,6 +39,7 @@ const FILES: [&str; 34] = [
     "sandkeeper/v1/agent_volume.proto",
     "sandkeeper/v1/agent.proto",
     "sandkeeper/v1/store_relay.proto",
+    "sandkeeper/v1/image_index.proto",
     "sandkeeper/v1/cluster.proto",
     "sandkeeper/v1/access.proto",
     "sandkeeper/v1/namespace.proto",
@@ -108,6 +109,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         .bytes(".sandkeeper.v1.UploadBlobRequest")
         .bytes(".sandkeeper.v1.DownloadBlobResponse")
         .bytes(".sandkeeper.v1.ReadObjectResponse")
+        .bytes(".sandkeeper.v1.ReadIndexBlobResponse")
         .bytes(".sandkeeper.v1.CreateObjectRequest")
         .bytes(".sandkeeper.v1.MultiplexedWrite")
         .bytes(".sandkeeper.v1.MultiplexedResult")
@@ -123,6 +125,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         .boxed(".sandkeeper.v1.ExecTask.task.build")
         .boxed(".sandkeeper.v1.TaskResult.build")
         .boxed(".sandkeeper.v1.TaskResult.listener")
+        .boxed(".sandkeeper.v1.SandboxStats.image")
         .boxed(".sandkeeper.v1.TunnelUp.frame")
         .boxed(".sandkeeper.v1.JobTask.checker")
         .boxed(".sandkeeper.v1.JobTask.interactor")

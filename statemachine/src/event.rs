@@ -32,9 +32,9 @@ use crate::values::owner::Owner;
 use crate::values::resources::Resources;
 use crate::values::text_map::{Labels, TextMap};
 use crate::version::{
-    BACKUPS_SINCE, BOXES_SINCE, CALLBACKS_SINCE, DRAINS_SINCE, IMAGES_SINCE, JOBS_SINCE, KEPT_FILES_SINCE,
-    LAYERS_SINCE, PEOPLE_SINCE, PRESSURE_SINCE, REPAIRS_SINCE, TEAMS_SINCE, TEMPLATES_SINCE,
-    TIME_CORRECTIONS_SINCE, VOLUMES_SINCE, WAITS_SINCE,
+    BACKUPS_SINCE, BOXES_SINCE, CALLBACKS_SINCE, DRAINS_SINCE, IMAGES_SINCE, INDEXES_SINCE, JOBS_SINCE,
+    KEPT_FILES_SINCE, LAYERS_SINCE, PEOPLE_SINCE, PRESSURE_SINCE, REPAIRS_SINCE, TEAMS_SINCE,
+    TEMPLATES_SINCE, TIME_CORRECTIONS_SINCE, VOLUMES_SINCE, WAITS_SINCE,
 };
 use crate::volume::{SnapshotEvent, VolumeEvent, VolumeSubject};
 
@@ -400,6 +400,7 @@ impl EventKind {
             Self::Job(JobEvent::CallbackClaimed { .. } | JobEvent::CallbackFinished) => CALLBACKS_SINCE,
             Self::SandboxQueued { .. } => WAITS_SINCE,
             Self::Job(_) => JOBS_SINCE,
+            Self::Catalog(event) if event.change.is_about_index() => INDEXES_SINCE,
             Self::Catalog(_) => IMAGES_SINCE,
             Self::AgentRegistered(_)
             | Self::AgentLost

@@ -122,6 +122,11 @@ pub struct ClusterImage {
 }
 
 impl ClusterImage {
+    /// The image with this digest in a namespace.
+    pub fn new(namespace: &Label, digest: BlobDigest) -> Self {
+        Self { namespace: namespace.clone(), digest }
+    }
+
     /// The name under which agents store and report it.
     pub(crate) fn name_on_agents(&self) -> String {
         format!("cluster.invalid/{}@{}", self.namespace, self.digest)

@@ -102,7 +102,8 @@ pub enum JobNeeds {
 }
 
 impl JobNeeds {
-    pub(crate) fn has_cases(self) -> bool {
+    /// Whether the job runs a program on test cases.
+    pub fn has_cases(self) -> bool {
         self != Self::Limits
     }
 }

@@ -52,7 +52,8 @@ pub use cluster::backups::{BackupChange, BackupSettings, Backups, StoredBackup};
 pub use cluster::timeline::{MIN_TIME_CORRECTION, Timeline};
 pub use command::{
     BlobAction, CallerId, CatalogAction, CatalogCommand, Command, CreateSandbox, Departure, Expiry,
-    JobCommand, NewBuild, Report, ReportedState, Request, SandboxRef, StartMode, StreamPosition, Target,
+    IndexAction, JobCommand, NewBuild, Report, ReportedState, Request, SandboxRef, StartMode, StreamPosition,
+    Target,
 };
 #[doc(hidden)]
 pub use context::DecisionContext as Surroundings;
@@ -76,7 +77,8 @@ pub use fleet::capabilities::{Capabilities, MissingCapability};
 pub use fleet::pressure::Pressure;
 pub use image::{
     BLOB_GRACE, BlobState, Build, BuildFailure, BuildInput, BuildProgress, BuildResult, CatalogChange,
-    CatalogEvent, ImageContent, Item, ItemKey, MAX_BLOB_BYTES, MAX_BLOBS, StoredBlob, UPLOAD_LEASE,
+    CatalogEvent, ImageContent, ImageIndex, IndexProgress, Item, ItemKey, LayerIndex, MAX_BLOB_BYTES,
+    MAX_BLOBS, StoredBlob, UPLOAD_LEASE,
 };
 pub use image_name::{BlobDigest, ClusterImage, ImageName};
 pub use job::{
@@ -126,8 +128,8 @@ pub use values::resources::{Capacity, Resources};
 pub use values::text_map::{Labels, TextMap};
 pub use version::{
     BACKUPS_SINCE, BOXES_SINCE, CASE_LINKS_SINCE, CLUSTER_VERSION, DERIVED_ACCESS_SINCE, IMAGES_SINCE,
-    JOBS_SINCE, JUDGE_SINCE, KEPT_FILES_SINCE, KEPT_SETTINGS_SINCE, PRESSURE_SINCE, REPAIRS_SINCE,
-    SECURITY_SINCE, TAGGED_FIELDS_SINCE, TEAMS_SINCE, TEMPLATES_SINCE, VOLUMES_SINCE,
+    INDEXES_SINCE, JOBS_SINCE, JUDGE_SINCE, KEPT_FILES_SINCE, KEPT_SETTINGS_SINCE, PRESSURE_SINCE,
+    REPAIRS_SINCE, SECURITY_SINCE, TAGGED_FIELDS_SINCE, TEAMS_SINCE, TEMPLATES_SINCE, VOLUMES_SINCE,
 };
 pub use version::{
     DEVICES_SINCE, LAYERS_SINCE, PEOPLE_SINCE, PROTECTION_SINCE, RESERVATIONS_SINCE, TIME_CORRECTIONS_SINCE,

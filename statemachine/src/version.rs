@@ -120,3 +120,6 @@ pub const DEVICES_SINCE: u32 = 19;
 
 /// The first version that has issuers, logins, owners and private namespaces, and records the use of tokens.
 pub const PEOPLE_SINCE: u32 = 19;
+
+/// The first version in which images have indexes.
+pub const INDEXES_SINCE: u32 = 19;

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! sandkeeper -> commands, setup, daemons, load
-//! commands   -> problems, cli-base, mcp, dockerfile, image-format, templates, syntax, archive
+//! commands   -> problems, cli-base, mcp, dockerfile, image-format, registry, templates, syntax, archive
 //! setup      -> daemons -> control, agent, gateway, cli-base
 //! problems   -> cli-base -> client
 //! control    -> statemachine, store, proto
@@ -26,7 +26,7 @@ use crate::workspace::{directory, is_test_crate, package, packages, read, root};
 const FOUNDATIONS: [&str; 2] = ["system", "vocabulary"];
 
 /// Each product crate, and the other product crates that it may depend on. Names omit the prefix `sandkeeper-`.
-const ARROWS: [(&str, &[&str]); 41] = [
+const ARROWS: [(&str, &[&str]); 42] = [
     (
         "agent",
         &[
@@ -42,6 +42,7 @@ const ARROWS: [(&str, &[&str]); 41] = [
             "ioctls",
             "proto",
             "redaction",
+            "registry",
             "store",
             "supervisor",
             "telemetry",
@@ -71,6 +72,7 @@ const ARROWS: [(&str, &[&str]); 41] = [
             "pki",
             "problems",
             "proto",
+            "registry",
             "statemachine",
             "syntax",
             "templates",
@@ -145,6 +147,7 @@ const ARROWS: [(&str, &[&str]); 41] = [
     ("proto", &["reasons", "redaction", "transport"]),
     ("reasons", &[]),
     ("redaction", &[]),
+    ("registry", &["async", "image-format", "proto", "transport"]),
     (
         "sandkeeper",
         &[
@@ -274,7 +277,7 @@ const TEST_ARROWS: [(&str, &[&str]); 12] = [
 ];
 
 /// All that the program has on macOS and Windows. None of them is a server, or a part of one.
-const CLIENT_CRATES: [&str; 21] = [
+const CLIENT_CRATES: [&str; 22] = [
     "archive",
     "async",
     "cli-base",
@@ -291,6 +294,7 @@ const CLIENT_CRATES: [&str; 21] = [
     "proto",
     "reasons",
     "redaction",
+    "registry",
     "syntax",
     "system",
     "templates",
@@ -393,6 +397,7 @@ fn parts_say_that_they_are_internal() {
         "dockerfile",
         "image-format",
         "problems",
+        "registry",
         "setup",
         "syntax",
         "system",

@@ -14,8 +14,9 @@ pub mod config {
 pub mod images {
     pub use sandkeeper_agent_images::{
         ContainerdFault, DEFAULT_PULL_DEADLINE, DEFAULT_SNAPSHOTTER, DEFAULT_SOCKET, DIRECTORY, Image,
-        ImageError, ImageList, ImageName, Images, ImagesConfig, InvalidMirror, ListedImage, Mirror,
-        NAMESPACE, Progress, RegistryConfig, SavedBlob, SavedImages, Stage, docker_login, stored_login,
+        ImageError, ImageList, ImageLoading, ImageName, Images, ImagesConfig, InvalidMirror, ListedImage,
+        Mirror, NAMESPACE, Progress, RegistryConfig, SavedBlob, SavedImages, Stage, docker_login,
+        stored_login,
     };
 }
 

@@ -224,6 +224,7 @@ impl Assembly<'_> {
             upload_timeout: config.upload_timeout,
             user_limits: config.user_limits.clone(),
             activity_needs_grants: config.activity_needs_grants,
+            index_agents: config.index_agents.clone(),
             backups: config.backups.clone(),
             searcher,
             waiters: self.waiters.clone(),

@@ -46,6 +46,8 @@ macro_rules! capability_constants {
         pub const JOB_SCORES: &str = "job-scores";
         /// The agent fetches images from the cluster.
         pub const CLUSTER_IMAGES: &str = "cluster-images";
+        /// The agent indexes the cluster images that are assigned to it.
+        pub const INDEX_IMAGES: &str = "index-images";
         /// The agent builds images.
         pub const BUILDS: &str = "builds";
         /// The agent applies the options of a build, and logs in to registries with the caller's tokens.

@@ -7,9 +7,9 @@ use smol_str::SmolStr;
 use uuid::Uuid;
 
 use super::CreateSandbox;
-use crate::image::{BuildFailure, BuildInput, ImageContent};
+use crate::image::{BuildFailure, BuildInput, ImageContent, LayerIndex};
 use crate::image_name::{BlobDigest, ImageName};
-use crate::values::ids::Label;
+use crate::values::ids::{AgentId, Label};
 use crate::values::text_map::Labels;
 
 /// A command about a namespace's catalog.
@@ -58,6 +58,18 @@ pub enum CatalogAction {
         /// The blob with its log.
         log: Option<BlobDigest>,
     },
+    /// Change the index of the image with this digest. Only control nodes give these commands.
+    Index(BlobDigest, IndexAction),
+}
+
+/// See [`CatalogAction::Index`]. All are idempotent. Variants are append-only.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub enum IndexAction {
+    /// Have this agent index the image, if it needs one.
+    Assign(AgentId),
+    /// Record the result of this agent, or why it has none.
+    Finish(AgentId, Result<Vec<LayerIndex>, String>),
 }
 
 /// See [`CatalogAction::Blob`]. All are idempotent. Variants are append-only.

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-pub use self::catalog::{BlobAction, CatalogAction, CatalogCommand, NewBuild};
+pub use self::catalog::{BlobAction, CatalogAction, CatalogCommand, IndexAction, NewBuild};
 use crate::access::actor::Actor;
 use crate::access::{AccessCommand, EgressCommand, SshCommand};
 use crate::cluster::backups::BackupChange;
@@ -26,7 +26,7 @@ use crate::values::ids::{
 use crate::values::text_map::Labels;
 use crate::version::{
     BACKUPS_SINCE, BOXES_SINCE, CALLBACKS_SINCE, DISPOSABLE_AGENTS_SINCE, DRAINS_SINCE, IMAGES_SINCE,
-    JOBS_SINCE, KEPT_FILES_SINCE, PRESSURE_SINCE, REPAIRS_SINCE, TEAMS_SINCE, TEMPLATES_SINCE,
+    INDEXES_SINCE, JOBS_SINCE, KEPT_FILES_SINCE, PRESSURE_SINCE, REPAIRS_SINCE, TEAMS_SINCE, TEMPLATES_SINCE,
     TIME_CORRECTIONS_SINCE, VOLUMES_SINCE,
 };
 use crate::volume::{Fork, SavedMemory, VolumeCommand, VolumeRequests};
@@ -67,6 +67,7 @@ impl Request {
             Command::SuspendSandbox(_) | Command::ResumeSandbox(_) | Command::Template(_) => {
                 TEMPLATES_SINCE.max(version_of_tags(self))
             }
+            Command::Catalog(command) if matches!(command.action, CatalogAction::Index(..)) => INDEXES_SINCE,
             Command::Catalog(_) => IMAGES_SINCE.max(version_of_tags(self)),
             Command::Job(command) if command.is_about_callback() => CALLBACKS_SINCE,
             Command::Job(_) => JOBS_SINCE.max(version_of_tags(self)),

@@ -7,6 +7,7 @@ use smol_str::SmolStr;
 use uuid::Uuid;
 
 use super::build::{Build, BuildResult};
+use super::index::ImageIndex;
 use crate::image_name::{BlobDigest, ImageContent, ImageName};
 use crate::values::ids::Label;
 
@@ -33,6 +34,8 @@ pub enum Item {
     SharedTag(ImageName, BlobDigest),
     /// A build.
     Build(Arc<Build>),
+    /// The index of an image.
+    Index(Arc<ImageIndex>),
 }
 
 /// Identifies an [`Item`] within its catalog. Variants are append-only.
@@ -47,6 +50,7 @@ pub enum ItemKey {
     Tag(ImageName),
     SharedTag(ImageName),
     Build(Uuid),
+    Index(BlobDigest),
 }
 
 /// Where a blob is in the volume store.
@@ -87,6 +91,7 @@ impl Item {
             Self::Tag(name, _) => ItemKey::Tag(name.clone()),
             Self::SharedTag(name, _) => ItemKey::SharedTag(name.clone()),
             Self::Build(build) => ItemKey::Build(build.id),
+            Self::Index(index) => ItemKey::Index(index.image),
         }
     }
 
@@ -115,6 +120,7 @@ impl Item {
             Self::Image(image) => size_of_val(&image.blobs[..]),
             Self::Tag(name, _) | Self::SharedTag(name, _) => name.bytes(),
             Self::Build(build) => build.bytes(),
+            Self::Index(index) => index.bytes(),
         };
         256 + variable as u64
     }
@@ -143,4 +149,14 @@ pub enum CatalogChange {
     Removed(Vec<ItemKey>),
     /// A build has a result. Its input is dropped, and its sandbox expires.
     BuildFinished(Uuid, BuildResult),
+}
+
+impl CatalogChange {
+    pub(crate) fn is_about_index(&self) -> bool {
+        match self {
+            Self::Put(item) => matches!(item, Item::Index(_)),
+            Self::Kept(keys) | Self::Removed(keys) => keys.iter().any(|key| matches!(key, ItemKey::Index(_))),
+            Self::Released(_) | Self::BuildFinished(..) => false,
+        }
+    }
 }

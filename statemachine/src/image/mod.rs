@@ -4,12 +4,14 @@
 //! one catalog. Garbage collection removes what nothing refers to.
 
 mod build;
+mod index;
 mod item;
 
 use sandkeeper_vocabulary::nanos::{DAY, HOUR, MINUTE};
 
 pub(crate) use self::build::repository_of;
 pub use self::build::{Build, BuildFailure, BuildInput, BuildProgress, BuildResult};
+pub use self::index::{ImageIndex, IndexProgress, LayerIndex};
 pub use self::item::{BlobState, CatalogChange, CatalogEvent, Item, ItemKey, StoredBlob};
 pub use crate::image_name::ImageContent;
 
@@ -25,3 +27,5 @@ pub const BLOB_GRACE: i64 = 6 * HOUR;
 pub const UPLOAD_LEASE: i64 = 5 * MINUTE;
 /// How long a finished build is kept, in nanoseconds.
 pub(crate) const BUILD_RETENTION: i64 = 7 * DAY;
+/// How long an agent may take to index an image, in nanoseconds.
+pub(crate) const INDEX_LEASE: i64 = 2 * HOUR;

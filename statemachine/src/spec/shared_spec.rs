@@ -239,7 +239,7 @@ impl SharedSpec {
     }
 
     /// The cluster images that it runs or mounts.
-    pub(crate) fn cluster_images(&self) -> impl Iterator<Item = &ClusterImage> {
+    pub fn cluster_images(&self) -> impl Iterator<Item = &ClusterImage> {
         let mounted = self.options().image_mounts().iter().filter_map(|mount| mount.image.as_ref());
         self.cluster_image.as_deref().into_iter().chain(self.kept_files.as_deref()).chain(mounted)
     }

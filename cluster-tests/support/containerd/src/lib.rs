@@ -8,6 +8,7 @@
 
 mod archive;
 mod leftovers;
+pub mod mock;
 mod registry;
 
 use std::fs::{self, File};

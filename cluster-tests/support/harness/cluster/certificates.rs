@@ -80,7 +80,7 @@ impl Certificates {
         Dialer::client(Some(self.authority.certificate_pem()), own).expect("the certificates are valid")
     }
 
-    fn write(&self, process: &str, identity: &str) {
+    pub(super) fn write(&self, process: &str, identity: &str) {
         let Issued { certificate, key } = self.issue(identity);
         files::write_credentials(
             &self.directory(process),

@@ -62,6 +62,12 @@ impl Cluster {
         self.certificates().directory(&self.agents[index].name)
     }
 
+    /// Replaces an agent's certificate with a new one.
+    pub fn renew_agent_certificate(&self, index: usize) {
+        let name = &self.agents[index].name;
+        self.certificates().write(name, &format!("agent/{name}"));
+    }
+
     /// The TLS directory of the identity `admin/admin`.
     pub fn tls_dir_of_admin(&self) -> PathBuf {
         self.certificates().admin_directory()

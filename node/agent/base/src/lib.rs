@@ -18,7 +18,6 @@ pub mod ended;
 pub mod errors;
 pub mod files;
 pub mod host_dirs;
-pub mod http_client;
 pub mod lease;
 pub mod ledger;
 pub mod logs;

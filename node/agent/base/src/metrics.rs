@@ -48,6 +48,27 @@ static SOURCES: Mutex<Vec<Weak<Source>>> = Mutex::new(Vec::new());
 static CREDENTIALS: Mutex<Option<Credentials>> = Mutex::new(None);
 
 type Number = Gauge<u64, AtomicU64>;
+pub type ByteCounter = Counter;
+
+/// The metrics of images that are loaded on demand.
+pub static ON_DEMAND: LazyLock<OnDemand> = LazyLock::new(|| OnDemand {
+    starts: Counter::default(),
+    fallbacks: Counter::default(),
+    awaited_bytes: Counter::default(),
+    ahead_bytes: Counter::default(),
+    waiting: Number::default(),
+    waits: Operations::new(&[Outcome::Ok, Outcome::Failed, Outcome::Cancelled]),
+});
+
+/// See [`ON_DEMAND`], and `register_on_demand` for the fields.
+pub struct OnDemand {
+    pub starts: Counter,
+    pub fallbacks: Counter,
+    pub awaited_bytes: ByteCounter,
+    pub ahead_bytes: ByteCounter,
+    pub waiting: Number,
+    waits: Operations,
+}
 
 /// How a start or a pull ended.
 #[derive(Clone, Copy, Debug)]
@@ -102,6 +123,10 @@ impl Timer {
 
     pub fn pull_of_image() -> Self {
         Self { operations: &PULLS, outcome: Outcome::Cancelled, began: Instant::now() }
+    }
+
+    pub fn wait_for_file() -> Self {
+        Self { operations: &ON_DEMAND.waits, outcome: Outcome::Cancelled, began: Instant::now() }
     }
 
     pub fn finish(mut self, outcome: Outcome) {
@@ -256,6 +281,7 @@ impl Monitored for Process {
             EVICTIONS.clone(),
         );
         register_load(to);
+        register_on_demand(to);
         register_volumes(to, &sources);
         if let Ok(disk) = Space::of(&self.data_dir) {
             gauge(to, "agent_disk_free_bytes", "Free space for the data directory", disk.free);
@@ -295,6 +321,29 @@ fn register_snapshots(to: &mut Registry, sources: &[Arc<Source>]) {
     to.register("agent_sandboxes", "Sandboxes on the agent, by state", sandboxes);
     to.register("agent_capacity", "Capacity that the agent offers, by resource", capacity);
     to.register("agent_capacity_allocated", "Capacity that its sandboxes hold, by resource", allocated);
+}
+
+fn register_on_demand(to: &mut Registry) {
+    let OnDemand { starts, fallbacks, awaited_bytes, ahead_bytes, waiting, waits } = &*ON_DEMAND;
+    to.register(
+        "agent_image_on_demand_starts",
+        "Starts that loaded a cluster image on demand",
+        starts.clone(),
+    );
+    to.register("agent_image_whole_starts", "Starts that used a whole cluster image", fallbacks.clone());
+    to.register("agent_image_awaited_bytes", "Bytes downloaded while a reader waited", awaited_bytes.clone());
+    to.register("agent_image_ahead_bytes", "Bytes of files downloaded before their use", ahead_bytes.clone());
+    to.register("agent_image_files_awaited", "Files that sandboxes are waiting for", waiting.clone());
+    to.register(
+        "agent_image_file_waits",
+        "Waits for a file that have ended, by outcome",
+        waits.count.clone(),
+    );
+    to.register(
+        "agent_image_file_wait_seconds",
+        "Time that a reader waited for a file",
+        waits.seconds.clone(),
+    );
 }
 
 fn register_load(to: &mut Registry) {

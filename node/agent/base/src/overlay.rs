@@ -11,6 +11,9 @@ use nix::sched::{CloneFlags, unshare};
 use nix::sys::statvfs::{FsFlags, statvfs};
 use serde::{Deserialize, Serialize};
 
+/// The options with which overlayfs follows a placeholder to its content.
+const PLACEHOLDERS: &str = ",metacopy=on,redirect_dir=on";
+
 /// The directories of an overlay.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Overlay {
@@ -51,37 +54,56 @@ impl Overlay {
             if self.redirects { ",redirect_dir=on" } else { "" },
             if self.one_device { ",xino=on" } else { "" },
         );
-        mount_overlay(&self.lower, &options, target)
+        mount_overlay(&self.lower, &[], &options, target)
     }
 
     /// Mounts it read-only on an empty directory. See [`Self::mount`].
     pub fn mount_read_only(&self, target: &Path) -> io::Result<()> {
         let layers = [std::slice::from_ref(&self.upper), &self.lower].concat();
-        mount_overlay(&layers, if self.rootless { ",userxattr" } else { ",redirect_dir=follow" }, target)
+        mount_overlay(&layers, &[], if self.rootless { ",userxattr" } else { ",redirect_dir=follow" }, target)
     }
 
     /// Mounts it outside every mount table, and opens its root. Closing the file unmounts it, also in a crash.
     pub fn open_detached(&self) -> io::Result<File> {
-        with_own_directory(|| {
-            unshare_mounts()?;
-            self.mount(&self.upper)?;
-            File::open(&self.upper)
+        open_detached(&self.upper, || self.mount(&self.upper))
+    }
+
+    /// Like [`Self::open_detached`], for a writable layer that need not last, on layers with placeholders. These cannot be
+    /// opened or copied. `empty` is an empty directory.
+    pub fn open_on_placeholders(&self, empty: &Path) -> io::Result<File> {
+        open_detached(&self.upper, || {
+            let upper = File::open(&self.upper)?;
+            let work = File::open(&self.work)?;
+            let options = format!(
+                ",upperdir={},workdir={},index=off,volatile{PLACEHOLDERS}",
+                upper.as_raw_fd(),
+                work.as_raw_fd()
+            );
+            mount_overlay(&self.lower, &[empty.to_owned()], &options, &self.upper)
         })
     }
+}
+
+/// Mounts layers that have placeholders read-only. Their files' contents are in the first of `data` that has them. Needs
+/// root and Linux 6.5. See [`Overlay::mount`].
+pub fn mount_with_data(layers: &[PathBuf], data: &[PathBuf], target: &Path) -> io::Result<()> {
+    mount_overlay(layers, data, PLACEHOLDERS, target)
 }
 
 /// Mounts layers read-only on an empty directory. See [`Overlay::mount`].
 pub fn mount_layers(layers: &[PathBuf], rootless: bool, target: &Path) -> io::Result<()> {
     // An overlay without a writable layer needs two others.
     let lower = [layers, &[target.to_owned()]].concat();
-    mount_overlay(&lower, if rootless { ",userxattr" } else { "" }, target)
+    mount_overlay(&lower, &[], if rootless { ",userxattr" } else { "" }, target)
 }
 
-fn mount_overlay(lower: &[PathBuf], more_options: &str, target: &Path) -> io::Result<()> {
+fn mount_overlay(lower: &[PathBuf], data: &[PathBuf], more_options: &str, target: &Path) -> io::Result<()> {
     // The kernel reads one page of options. Descriptor numbers are short, and need no escaping.
-    let lower = lower.iter().map(File::open).collect::<io::Result<Vec<_>>>()?;
-    let numbers: Vec<String> = lower.iter().map(|layer| layer.as_raw_fd().to_string()).collect();
-    let options = format!("lowerdir={}{more_options}", numbers.join(":"));
+    let all = lower.iter().chain(data).map(File::open).collect::<io::Result<Vec<_>>>()?;
+    let numbers: Vec<String> = all.iter().map(|layer| layer.as_raw_fd().to_string()).collect();
+    let (lower, data) = numbers.split_at(lower.len());
+    let layers = [&[lower.join(":")], data].concat().join("::");
+    let options = format!("lowerdir={layers}{more_options}");
     std::env::set_current_dir("/proc/self/fd")?;
     let mounted = mount(Some("overlay"), target, Some("overlay"), MsFlags::MS_NODEV, Some(&*options));
     std::env::set_current_dir("/")?;
@@ -111,10 +133,15 @@ pub fn bind_read_only(source: &Path, target: &Path) -> io::Result<()> {
 
 /// Opens a directory through a read-only mount that is in no mount table.
 pub fn open_read_only(dir: &Path) -> io::Result<File> {
+    open_detached(dir, || bind_read_only(dir, dir))
+}
+
+/// Runs `mount` in a mount namespace that ends at once, and opens `path` in it.
+pub fn open_detached(path: &Path, mount: impl FnOnce() -> io::Result<()> + Send) -> io::Result<File> {
     with_own_directory(|| {
         unshare_mounts()?;
-        bind_read_only(dir, dir)?;
-        File::open(dir)
+        mount()?;
+        File::open(path)
     })
 }
 

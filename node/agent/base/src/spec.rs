@@ -50,6 +50,9 @@ pub struct SandboxSpec {
     /// Whether this is a build sandbox, which has no files and runs only the steps of a build.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub build: bool,
+    /// It may get a job with cases, which stack a further overlay on its root file system.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub may_run_cases: bool,
     /// The program and its first arguments.
     pub command: Vec<String>,
     /// More arguments.
@@ -208,6 +211,11 @@ impl SandboxSpec {
     /// Whether it is a container whose memory is saved when it is suspended.
     pub fn saves_memory(&self) -> bool {
         self.options.as_ref().is_some_and(|options| options.save_memory)
+    }
+
+    /// Whether it keeps its files from one generation to the next.
+    pub fn keeps_files(&self) -> bool {
+        self.options.as_ref().is_some_and(|options| options.keep_files)
     }
 
     /// The egress rules that it starts with. `None`: it has none.

@@ -94,6 +94,7 @@ async fn run(
     let cluster = ClusterClient::new(control_nodes.directory.subscribe(), control_nodes.connections.dialer());
     if let Some(images) = runtime.images() {
         images.connect(cluster.clone());
+        images.load_on_demand(&config.data_dir, token.clone()).await;
     }
     if config.volumes.store_access == StoreAccess::Relay
         && let Some(volumes) = runtime.volumes().manager()
@@ -157,6 +158,7 @@ async fn run(
     }
     if let Some(images) = runtime.images() {
         tasks.spawn(images.clone().keep_prefetching(token.clone()));
+        tasks.spawn(images.clone().keep_indexing(token.clone()).boxed());
         tasks.spawn(images.keep_list(token.clone()));
     }
     let mut agent = Loop { executor, runtime: Arc::clone(&runtime), mailbox, exited };
@@ -384,6 +386,12 @@ impl Loop {
             Some(Body::Prefetch(prefetch)) => {
                 if let Some(images) = self.runtime.images() {
                     images.prefetch(prefetch.images);
+                }
+                Ok(())
+            }
+            Some(Body::IndexImages(assigned)) => {
+                if let Some(images) = self.runtime.images() {
+                    images.index(assigned);
                 }
                 Ok(())
             }

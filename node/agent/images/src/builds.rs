@@ -14,11 +14,11 @@ use sandkeeper_volumes::disk_space::Level;
 
 use super::disk_space::Urgency;
 use super::pull::{Request, final_error};
-use super::registry::Registry;
 use super::scope::Scope;
 use super::store::{Store, is_evictable, local};
 use super::{Image, ImageError, ImageName, Images, Layers, Progress, REPORT_INTERVAL};
 use crate::cluster_client::ClusterClient;
+use sandkeeper_registry::Registry;
 
 /// The agent's own store, and the cluster behind it.
 #[derive(Debug)]

@@ -130,8 +130,17 @@ impl Inner {
         fetched: u64,
         urgency: Urgency,
     ) -> Result<Reservation, ImageError> {
+        self.reserve_bytes(name, fetched.saturating_mul(SPACE_PER_BYTE), urgency).await
+    }
+
+    /// Like [`Self::reserve_space`], for `needed` bytes on the disk.
+    pub(super) async fn reserve_bytes(
+        &self,
+        name: &ImageName,
+        needed: u64,
+        urgency: Urgency,
+    ) -> Result<Reservation, ImageError> {
         let _lock = self.disk_space.reserving.lock().await;
-        let needed = fetched.saturating_mul(SPACE_PER_BYTE);
         let mut unused = None;
         let mut only_needed = false;
         let mut has_build_cache = self.build_cache.get().is_some();
@@ -211,7 +220,11 @@ impl Inner {
                 image.layers.iter().filter(|layer| !layers.contains_key(&layer.chain_id)).collect::<Vec<_>>()
             {
                 let bytes = if is_removable {
-                    self.store.usage(&layer.chain_id).await? + layer.blob.size.unsigned_abs()
+                    match self.store.usage(&layer.chain_id).await? {
+                        // It may be loaded on demand. An estimate that is too high only removes images in vain.
+                        0 => layer.blob.size.unsigned_abs().saturating_mul(SPACE_PER_BYTE),
+                        usage => usage + layer.blob.size.unsigned_abs(),
+                    }
                 } else {
                     0
                 };

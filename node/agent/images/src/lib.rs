@@ -8,6 +8,8 @@
 //! Runtimes call [`Images::ensure`]. An image that is present is used without contacting its registry. A missing image
 //! is pulled once for all callers, and a failure affects only them. Pulls of different images unpack a common layer once.
 //!
+//! A cluster image that has an index can also be loaded on demand ([`on_demand`]).
+//!
 //! Architecture invariants:
 //! - The store holds all state. It is queried each time, so other programs may add and remove images.
 //! - Content is always protected from garbage collection: by a lease until it has a name, and then by the name.
@@ -24,10 +26,10 @@ pub mod cluster_client;
 mod disk_space;
 mod heartbeat_list;
 mod import;
+mod on_demand;
 mod prefetch;
 mod pull;
 mod records;
-mod registry;
 mod resolve;
 mod root;
 mod scope;
@@ -46,9 +48,9 @@ use containerd_api::Client;
 pub use heartbeat_list::ImageList;
 use jiff::SignedDuration;
 use oci_spec::image::ImageConfiguration;
+pub use on_demand::{Fallback, ImageLoading};
 use parking_lot::Mutex;
 pub use records::ListedImage;
-pub use registry::{InvalidMirror, Mirror, RegistryConfig};
 pub use root::RootImages;
 use sandkeeper_agent_base::metrics::{Outcome, Timer};
 use sandkeeper_agent_base::userns::IdMap;
@@ -60,19 +62,20 @@ pub use sandkeeper_image_format::manifest::{digest, digest_of};
 pub use sandkeeper_image_format::name::ImageName;
 pub use sandkeeper_image_format::progress::{Progress, Stage};
 use sandkeeper_proto::v1;
+pub use sandkeeper_registry::{InvalidMirror, Mirror, RegistryConfig};
 use sandkeeper_volumes::Reserve;
 pub use store::containerd::{UNPACK, containers, prepare_snapshot, writable_layer};
-pub use store::local::{Layers, unpack_into, unpack_nested};
+pub use store::local::{Layers, is_placeholder, unpack_into, unpack_nested};
 use tokio::sync::watch;
 use tracing::Instrument;
 
 use self::disk_space::{DiskSpace, Urgency};
 use self::pull::{Downloaded, Pull, Request, SingleFlight, Source};
-use self::registry::Registry;
 use self::resolve::Resolved;
 pub use self::slots::Slots;
 use self::store::{Leased, Store, UnpackError, containerd, evictable_labels, local};
 use crate::cluster_client::ClusterClient;
+use sandkeeper_registry::Registry;
 
 /// The namespace of containerd in which all of Sandkeeper's images and containers are.
 pub const NAMESPACE: &str = "sandkeeper";
@@ -108,6 +111,8 @@ pub struct ImagesConfig {
     pub registries: RegistryConfig,
     /// The pull timeout. `None`: unlimited while it makes progress.
     pub pull_deadline: Option<Duration>,
+    /// How containers of the runtime `oci` get cluster images.
+    pub loading: ImageLoading,
 }
 
 impl Default for ImagesConfig {
@@ -116,6 +121,7 @@ impl Default for ImagesConfig {
             snapshotter: DEFAULT_SNAPSHOTTER.to_owned(),
             registries: RegistryConfig::default(),
             pull_deadline: Some(DEFAULT_PULL_DEADLINE),
+            loading: ImageLoading::default(),
         }
     }
 }
@@ -168,6 +174,9 @@ struct Inner {
     /// Set while the agent runs.
     cluster: OnceLock<ClusterClient>,
     prefetch: watch::Sender<Vec<v1::ClusterImage>>,
+    /// Set while the agent can load images on demand.
+    on_demand: OnceLock<on_demand::OnDemand>,
+    to_index: watch::Sender<v1::IndexImages>,
 }
 
 impl Images {
@@ -218,7 +227,9 @@ impl Images {
     /// Creates the agent's own store if it is missing, and removes unused content from it.
     pub async fn sweep(&self) -> Result<(), ImageError> {
         let Store::Local(store) = &self.0.store else { return Ok(()) };
-        store.run(|store| store.create().and_then(|()| store.collect())).await
+        store
+            .run(|store| store.create().and_then(|()| store.collect()).and_then(|()| store.sync_contents()))
+            .await
     }
 
     fn of_store(store: Store, config: ImagesConfig, reserve: Reserve) -> Self {
@@ -238,6 +249,8 @@ impl Images {
             build_cache: OnceLock::new(),
             cluster: OnceLock::new(),
             prefetch: watch::Sender::default(),
+            on_demand: OnceLock::new(),
+            to_index: watch::Sender::default(),
         }))
     }
 
@@ -304,7 +317,10 @@ impl Images {
     /// The pull progress of this image, for users. `None`: it is not being pulled.
     pub fn waits_for(&self, reference: &str) -> Option<String> {
         let name = ImageName::parse(reference).ok()?;
-        let stage = self.0.single_flight.stage(&name)?;
+        let Some(stage) = self.0.single_flight.stage(&name) else {
+            let is_preparing = self.0.on_demand.get()?.is_preparing(&name);
+            return is_preparing.then(|| format!("image {name}: loading its index"));
+        };
         Some(format!("image {name}: {stage}"))
     }
 

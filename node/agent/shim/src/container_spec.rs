@@ -52,6 +52,12 @@ pub struct ContainerSpec {
     /// The uppermost layers of that image, if they are unpacked in the writable layer instead of being mounted.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub unpacked_layers: Vec<PathBuf>,
+    /// Set if the layers of `overlay` have placeholders, whose contents are loaded on demand.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub on_demand: Option<OnDemand>,
+    /// Why its cluster image is not loaded on demand, for users.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub whole_reason: String,
     /// The images that it mounts.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub image_mounts: Vec<MountedImage>,
@@ -74,6 +80,15 @@ impl ContainerSpec {
     pub fn image_layers(&self) -> Vec<PathBuf> {
         [&self.unpacked_layers[..], &self.overlay.lower].concat()
     }
+}
+
+/// Where the contents of an image's placeholders come from.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct OnDemand {
+    /// The directories of the contents. A file may move from one to a later one.
+    pub contents: Vec<PathBuf>,
+    /// The agent's socket, at which the shim asks for missing contents. `None`: the agent has all of them.
+    pub socket: Option<PathBuf>,
 }
 
 /// An image whose files a container binds.

@@ -54,6 +54,7 @@ pub fn is_traced(path: &str) -> bool {
     // Gateways and clients use the last two as health checks.
     let untraced = [
         "AgentService/",
+        "ImageIndexService/",
         "MultiplexService/",
         "StoreRelayService/",
         "AccessService/WhoAmI",

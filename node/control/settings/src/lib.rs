@@ -2,6 +2,8 @@
 //!
 //! Internal to Sandkeeper: any release may change it. Programs use `sandkeeper-control`.
 
+mod index_agents;
+
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -11,6 +13,8 @@ use parking_lot::RwLock;
 pub use sandkeeper_statemachine::limits::MAX_DURATION_NANOS;
 pub use sandkeeper_statemachine::{CLUSTER_VERSION, Placement};
 use sandkeeper_store::StoreUrl;
+
+pub use self::index_agents::IndexAgents;
 
 /// Clients and agents (gRPC).
 pub const DEFAULT_API_PORT: u16 = 7600;
@@ -197,6 +201,8 @@ pub struct Config {
     pub max_tunnels: usize,
     /// Reading a sandbox's activity or log needs the grants that running a command in it needs.
     pub activity_needs_grants: bool,
+    /// The agents that are trusted to index images that they have not built.
+    pub index_agents: IndexAgents,
 }
 
 impl Config {
@@ -240,6 +246,7 @@ impl Config {
             user_limits: Reloadable::default(),
             max_tunnels: sandkeeper_transport::shares::DEFAULT_MAX_TUNNELS,
             activity_needs_grants: false,
+            index_agents: IndexAgents::default(),
         }
     }
 }

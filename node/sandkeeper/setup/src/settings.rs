@@ -70,6 +70,8 @@ fn server(choices: &Choices) -> Settings {
     let own_backups = choices.backup_store.clone().filter(|_| choices.backup_setting == BackupSetting::Node);
     settings.extend(own_backups.map(|url| ("backup_store", Value::String(url))));
     settings.extend(choices.hardened.then(|| ("activity_needs_grants", true.into())));
+    // The agent on a control node's machine is as trusted as the node.
+    settings.push(("index_agents", Value::Array(vec![choices.name.as_str().into()])));
     settings
 }
 

@@ -3,7 +3,7 @@
 use crate::access::actor::Actor;
 use crate::access::{AccessCommand, EgressCommand, NewSecret, PeopleCommand, Principal, Role, SshCommand};
 use crate::cluster::backups::BackupChange;
-use crate::command::{CatalogAction, Command, Request, SandboxRef};
+use crate::command::{CatalogAction, CatalogCommand, Command, Request, SandboxRef};
 use crate::draft::Draft;
 use crate::rejection::Rejection;
 use crate::spec::named_template::TemplateAction;
@@ -52,16 +52,7 @@ pub(super) fn needs(command: &Command) -> Needs<'_> {
         Command::Template(command) => Needs::Writer(&command.name.namespace),
         Command::Job(command) if command.is_about_callback() => Needs::Gateway,
         Command::Job(command) => command.namespace().map_or(Needs::ControlPlane, Needs::Writer),
-        Command::Catalog(command) => match command.action {
-            CatalogAction::Share(_) | CatalogAction::Unshare(_) => Needs::Admin,
-            CatalogAction::FinishBuild { .. } => Needs::ControlPlane,
-            CatalogAction::Blob(_)
-            | CatalogAction::Tag(..)
-            | CatalogAction::Untag(_)
-            | CatalogAction::Collect { .. }
-            | CatalogAction::StartBuild(_)
-            | CatalogAction::CancelBuild { .. } => Needs::Writer(&command.namespace),
-        },
+        Command::Catalog(command) => needs_in_catalog(command),
         Command::ExplainSandbox(sandbox) => Needs::Reader(namespace_of(sandbox)),
         Command::OpenStream { stream, .. } | Command::KeepStream { stream, .. } => {
             Needs::Writer(&stream.namespace)
@@ -149,6 +140,20 @@ pub(super) fn needs(command: &Command) -> Needs<'_> {
     }
 }
 
+fn needs_in_catalog(command: &CatalogCommand) -> Needs<'_> {
+    match command.action {
+        CatalogAction::Share(_) | CatalogAction::Unshare(_) => Needs::Admin,
+        CatalogAction::FinishBuild { .. } => Needs::ControlPlane,
+        CatalogAction::Index(..) => Needs::ServingNode,
+        CatalogAction::Blob(_)
+        | CatalogAction::Tag(..)
+        | CatalogAction::Untag(_)
+        | CatalogAction::Collect { .. }
+        | CatalogAction::StartBuild(_)
+        | CatalogAction::CancelBuild { .. } => Needs::Writer(&command.namespace),
+    }
+}
+
 fn namespace_of(sandbox: &SandboxRef) -> &Label {
     match sandbox {
         SandboxRef::Id { namespace, .. } => namespace,
@@ -188,13 +193,15 @@ impl Command {
 
 impl Request {
     /// Whether it is a client's request, which another node may forward. Other commands are forwarded only if they are
-    /// about blobs, which every node transfers, or are an agent's own departure.
+    /// about blobs or indexes, which every node handles, or are an agent's own departure.
     pub fn is_forwardable(&self) -> bool {
         if let Command::Depart { agent, .. } = &self.command {
             return matches!(&self.actor, Actor::Agent(actor) if actor == agent);
         }
         let is_transfer = match &self.command {
-            Command::Catalog(command) => matches!(command.action, CatalogAction::Blob(_)),
+            Command::Catalog(command) => {
+                matches!(command.action, CatalogAction::Blob(_) | CatalogAction::Index(..))
+            }
             _ => false,
         };
         (is_transfer || matches!(self.actor, Actor::Client(_) | Actor::Principal(_)))

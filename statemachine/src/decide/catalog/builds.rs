@@ -177,8 +177,16 @@ impl Draft {
         let mut replaced = BTreeSet::new();
         let recorded = image.and_then(|content| {
             self.attempt(|draft| -> Result<_, Rejection> {
+                let image = ClusterImage::new(namespace, content.digest);
+                // A builder that only claims to have built a known image must not get to index it.
+                let is_new = draft.state().cluster_image(&image).is_none();
                 replaced = draft.put_image(cause, namespace, &content, &build.images)?;
                 draft.put_templates(cause, namespace, &build, content.digest)?;
+                let builder =
+                    draft.state().sandbox(&build.sandbox).and_then(|sandbox| sandbox.holder().cloned());
+                if let Some(builder) = builder.filter(|_| is_new) {
+                    draft.assign_index(cause, &image, &builder);
+                }
                 Ok(content.digest)
             })
             .map_err(|why| BuildFailure::new(format!("cannot record the image: {why}")))

@@ -2,6 +2,7 @@
 
 mod blobs;
 mod builds;
+mod indexes;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -86,6 +87,9 @@ impl Draft {
             CatalogAction::Collect { older_than } => {
                 self.collect(cause, namespace, GarbageScope::All { older_than: *older_than })
             }
+            CatalogAction::Index(digest, action) => {
+                self.decide_index(cause, &ClusterImage::new(namespace, *digest), action)?;
+            }
             CatalogAction::StartBuild(new) => self.start_build(cause, namespace, new, context)?,
             CatalogAction::CancelBuild { id, log } => {
                 self.finish_build(
@@ -133,7 +137,8 @@ impl Draft {
         let known =
             self.state().image_at(namespace, &ItemKey::Image(digest)).map(|image| &image.content.blobs);
         let blobs: BTreeSet<_> = content.blobs.iter().chain(known.into_iter().flatten()).copied().collect();
-        if known.is_none_or(|known| known.len() < blobs.len()) {
+        let has_grown = known.is_none_or(|known| known.len() < blobs.len());
+        if has_grown {
             if blobs.len() > MAX_BLOBS {
                 return Err(Rejection::invalid(
                     "digest",
@@ -154,6 +159,7 @@ impl Draft {
                 format!("image {digest}"),
             );
         }
+        self.renew_index(cause, &ClusterImage::new(namespace, digest), has_grown);
         let mut replaced = BTreeSet::new();
         for name in names {
             if let Ok(old) = self.own_image(namespace, name) {
@@ -182,7 +188,13 @@ impl Draft {
         for item in garbage {
             match item {
                 _ if builds.len() + others.len() + blobs.len() >= COLLECTED_AT_ONCE => break,
-                Item::Image(image) => blobs.extend(&image.blobs),
+                Item::Image(image) => {
+                    blobs.extend(&image.blobs);
+                    if let Some(index) = state.image_index(&ClusterImage::new(namespace, image.digest)) {
+                        blobs.extend(index.blobs());
+                        others.push(ItemKey::Index(image.digest));
+                    }
+                }
                 Item::Build(build) => blobs.extend(build.blobs()),
                 _ => {}
             }

@@ -18,7 +18,7 @@ use crate::values::ids::{Label, SandboxName, Timestamp};
 pub(in crate::state) struct Uses {
     /// By tags, templates and other images.
     pub(in crate::state) images: Counts<ClusterImage>,
-    /// By images, builds and jobs.
+    /// By images, indexes, builds and jobs.
     blobs: Counts<(Label, BlobDigest)>,
 }
 
@@ -45,6 +45,7 @@ impl Uses {
                 image.base.iter().for_each(|base| self.images.add(base, change));
             }
             Item::Build(build) => self.count_blobs(namespace, build.blobs(), change),
+            Item::Index(index) => self.count_blobs(namespace, index.blobs(), change),
             Item::Tag(_, digest) | Item::SharedTag(_, digest) => {
                 self.images.add(&ClusterImage { namespace: namespace.clone(), digest: *digest }, change);
             }
@@ -99,9 +100,11 @@ impl State {
     /// The images that recent builds keep. See [`Self::template_image`].
     fn built_since(&self, namespace: &Label, since: Timestamp) -> impl Iterator<Item = BlobDigest> {
         let builds = self.catalog_from(namespace, Bound::Included(ItemKey::Build(Uuid::nil())));
-        builds.filter_map(move |record| match &record.item {
-            Item::Build(build) if record.time >= since => self.template_image(namespace, build),
-            _ => None,
+        builds.take_while(|record| matches!(record.item, Item::Build(_))).filter_map(move |record| {
+            match &record.item {
+                Item::Build(build) if record.time >= since => self.template_image(namespace, build),
+                _ => None,
+            }
         })
     }
 
@@ -125,7 +128,8 @@ impl State {
             Item::Alias(..) => record.time < unused_before,
             Item::Image(image) => !built.contains(&image.digest) && !self.uses_image(namespace, image.digest),
             Item::Build(build) => build.result().is_some() && record.time < ago(BUILD_RETENTION),
-            Item::Tag(..) | Item::SharedTag(..) => false,
+            // An index is removed with its image.
+            Item::Tag(..) | Item::SharedTag(..) | Item::Index(_) => false,
         };
         records().filter(is_garbage).map(|record| &record.item).collect()
     }

@@ -1,6 +1,7 @@
 //! The catalogs of blobs, cluster images and builds.
 
 pub(super) mod garbage;
+mod indexes;
 
 use std::cmp::Reverse;
 use std::ops::Bound;
@@ -55,6 +56,7 @@ pub(super) struct Catalogs {
     shared: OrdMap<ImageName, Label>,
     /// The unfinished builds, by their sandboxes.
     unfinished: OrdMap<SandboxId, (Label, Arc<Build>)>,
+    unindexed: indexes::Unindexed,
     memory_bytes: u64,
 }
 
@@ -146,8 +148,8 @@ impl State {
         self.with_bases(image).find(has_blob).map(|image| image.namespace)
     }
 
-    /// Whether an agent's work needs a blob: it belongs to an image that is shared, that the agent runs or may fetch ahead
-    /// for a template, to one of its jobs, or to a namespace in which the agent builds.
+    /// Whether an agent's work needs a blob: it belongs to an image that is shared, that the agent runs, indexes or may
+    /// fetch ahead for a template, to one of its jobs, or to a namespace in which the agent builds.
     pub fn agent_needs_blob(&self, agent: &AgentSpec, namespace: &Label, digest: BlobDigest) -> bool {
         let has_blob = |image: FoundImage<'_>| self.owner_of_blob(image, digest).is_some();
         let runs_blob = |spec: &SharedSpec| {
@@ -161,9 +163,13 @@ impl State {
             input.is_some_and(|input| input.blobs().binary_search(&digest).is_ok())
         };
         let mut templates = self.templates().map(|template| &template.spec.instance.template);
+        let indexed =
+            self.indexing().filter(|(image, by)| image.namespace == *namespace && **by == agent.agent_id);
+        let indexes_blob = indexed.filter_map(|(image, _)| self.cluster_image(image)).any(has_blob);
         self.held_by(&agent.agent_id).any(|(sandbox, _)| {
             runs_blob(&sandbox.spec.template) || builds_there(&sandbox.id) || reads_blob(&sandbox.id)
-        }) || self.shared_images().any(has_blob)
+        }) || indexes_blob
+            || self.shared_images().any(has_blob)
             || self.layers_on(&agent.agent_id).any(|sandbox| runs_blob(&sandbox.spec.template))
             || templates.any(|spec| runs_blob(spec) && agent.could_run(&spec.shape()))
     }
@@ -330,7 +336,7 @@ impl State {
             _ => {}
         }
         catalogs.memory_bytes += memory;
-        let catalog = catalogs.namespaces.entry(namespace).or_default();
+        let catalog = catalogs.namespaces.entry(namespace.clone()).or_default();
         catalog.memory_bytes += memory;
         // A damaged snapshot may have any sizes, so these sums wrap.
         catalog.charged_bytes = catalog.charged_bytes.wrapping_add(record.item.charged_bytes());
@@ -338,7 +344,8 @@ impl State {
         if let Item::Build(build) = &record.item {
             catalog.builds_by_age.insert((build.created, build.id));
         }
-        catalog.records.insert(key, record);
+        catalog.records.insert(key.clone(), record);
+        self.track_index(&namespace, &key);
         old
     }
 
@@ -367,6 +374,7 @@ impl State {
             }
             _ => {}
         }
+        self.track_index(namespace, key);
         self.sum.remove(|| record.digest());
         self.uses.count_record(&record, -1);
         self.meter_storage(namespace, None, record.item.charged_bytes().wrapping_neg());

@@ -3,13 +3,14 @@
 use sandkeeper_agent_base::host_dirs::HostDir;
 use sandkeeper_agent_base::spec::NetworkMode;
 use sandkeeper_agent_base::userns::is_rootless;
+use sandkeeper_agent_images::ImageLoading;
 use sandkeeper_agent_settings::{AgentConfig, QEMU_CLASS, RuntimeConfig, class_names};
 use sandkeeper_proto::v1;
 use sandkeeper_vocabulary::capabilities::{
     ACTIVITY_CONTROLS, ALWAYS_PULL, ANY_RUNTIME_CLASS, BUILD_DISK, BUILD_OPTIONS, BUILDS, BUILDS_AMD64,
     BUILDS_ARM64, CLAIM_NAMESPACE, CLUSTER_IMAGES, COMMIT, CONTAINERS, DISKS, EGRESS_NAMES, EGRESS_RULES,
-    EPHEMERAL, FREEZE, HOST_DIRS, HOST_PROGRAMS, IDLE_CPU, IDLE_TIMEOUT, IMAGE_MOUNTS, IMAGES, JOB_CASES,
-    JOB_LIMITS, JOB_SCORES, JOBS, KEEP_FILES, KEEP_LAYERS, NESTING, SECRETS, SETUID, SHOW_LIMITS,
+    EPHEMERAL, FREEZE, HOST_DIRS, HOST_PROGRAMS, IDLE_CPU, IDLE_TIMEOUT, IMAGE_MOUNTS, IMAGES, INDEX_IMAGES,
+    JOB_CASES, JOB_LIMITS, JOB_SCORES, JOBS, KEEP_FILES, KEEP_LAYERS, NESTING, SECRETS, SETUID, SHOW_LIMITS,
     STORE_CHECK, UNPRIVILEGED_ROOT, VIRTUAL_MACHINES, VOLUMES,
 };
 
@@ -52,6 +53,8 @@ pub(crate) fn capabilities(runtime: &RuntimeConfig, has_volumes: bool) -> v1::Ca
         features.extend(cfg!(target_arch = "x86_64").then_some(BUILDS_AMD64));
         features.extend(cfg!(target_arch = "aarch64").then_some(BUILDS_ARM64));
     }
+    let indexes = matches!(runtime, RuntimeConfig::Oci(oci) if oci.images.loading != ImageLoading::Whole);
+    features.extend(indexes.then_some(INDEX_IMAGES));
     features.extend(features.contains(&JOBS).then_some(CLAIM_NAMESPACE));
     match runtime {
         RuntimeConfig::Oci(oci) if !oci.allow_nesting => features.push(SHOW_LIMITS),

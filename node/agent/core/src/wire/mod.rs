@@ -96,6 +96,7 @@ pub(crate) fn command(
         | Wire::OpenTunnel(_)
         | Wire::Ping(_)
         | Wire::Prefetch(_)
+        | Wire::IndexImages(_)
         | Wire::Goodbye(_)
         | Wire::Members(_) => return None,
     };
@@ -187,6 +188,7 @@ fn order(
             cluster_image: cluster_image.as_ref().map(ImageName::to_string),
             layer_generation: (create.layer_generation > 0).then_some(create.layer_generation),
             build: create.build,
+            may_run_cases: create.may_run_cases,
             command: if create.build { vec![PAUSE.to_owned()] } else { create.command },
             args: create.args,
             envs: create.envs,

@@ -6,9 +6,9 @@
 use std::sync::Arc;
 
 use crate::pull::final_error;
-use crate::registry::Registry;
 use crate::store::{evictable_labels, is_evictable};
 use crate::{Image, ImageError, ImageName, Images};
+use sandkeeper_registry::Registry;
 
 impl Images {
     /// The name with the digest that the first mirror, or else the registry, has for `tag` now.

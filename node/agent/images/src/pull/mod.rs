@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use containerd_api::types::Descriptor;
 use futures::{StreamExt, TryStreamExt, stream};
-use oci_spec::image::Descriptor as Blob;
+use oci_spec::image::{Descriptor as Blob, ImageManifest};
 use sandkeeper_image_format::configuration::check_configuration;
 use sandkeeper_image_format::manifest::Document;
 use sandkeeper_image_format::manifest::platform::{Machine, Search};
@@ -19,10 +19,10 @@ use uuid::Uuid;
 pub(crate) use self::single_flight::SingleFlight;
 pub(crate) use self::source::Source;
 use super::disk_space::{Reservation, Urgency};
-use super::registry::{RawDocument, Registry, RegistryError};
 use super::scope::Scope;
 use super::store::{Committed, Expected, Opened, Store};
 use super::{ImageError, ImageName, Inner, Progress, Stage};
+use sandkeeper_registry::{RawDocument, Registry, RegistryError};
 
 /// The most digest mismatches of one blob. The first may be a network error.
 const MAX_MISMATCHES: usize = 2;
@@ -55,6 +55,13 @@ pub(super) struct Pull<'a> {
     pub(super) progress: &'a Progress,
     /// The namespace whose download slots it uses.
     pub(super) namespace: &'a str,
+}
+
+/// The documents of an image that are in the store.
+pub(super) struct Documents {
+    /// Its index or manifest.
+    pub(super) target: Descriptor,
+    manifest: ImageManifest,
 }
 
 /// An image whose blobs are all in the store.
@@ -92,8 +99,8 @@ fn expected(blob: &Blob) -> Expected {
 }
 
 impl Pull<'_> {
-    /// Downloads what this host's platform needs of the image.
-    pub(super) async fn run(&self) -> Result<Downloaded, ImageError> {
+    /// Downloads the image's documents for this host's platform, including its configuration.
+    pub(super) async fn documents(&self) -> Result<Documents, ImageError> {
         self.progress.set(Stage::Resolving);
         let (target, mut document) = self.document(self.name.digest()).await?;
         let mut search = Search::new(Machine::this());
@@ -107,6 +114,12 @@ impl Pull<'_> {
         // The cache may have another variant, from an archive that lacked this one.
         self.images.resolved.lock().remove(&Scope::for_image(self.name).key(&target.digest));
         self.lease_layers(&target, manifest.config()).await?;
+        Ok(Documents { target, manifest })
+    }
+
+    /// Downloads what this host's platform needs of the image.
+    pub(super) async fn run(&self) -> Result<Downloaded, ImageError> {
+        let Documents { target, manifest } = self.documents().await?;
         let blobs: Vec<_> = [manifest.config()].into_iter().chain(manifest.layers()).collect();
         // Sizes from a registry are untrusted.
         let mut missing = 0_u64;

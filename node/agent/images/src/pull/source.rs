@@ -5,7 +5,7 @@ use sandkeeper_image_format::manifest::{self, MAX_DOCUMENT_BYTES};
 use tonic::{Code, Status};
 
 use crate::cluster_client::ClusterClient;
-use crate::registry::{BlobChunks, RawDocument, Registry, RegistryError, Retries};
+use sandkeeper_registry::{BlobChunks, RawDocument, Registry, RegistryError, Retries};
 
 /// One source of one image.
 #[derive(Clone, Copy)]

@@ -9,8 +9,8 @@ use sandkeeper_image_format::manifest::digest;
 use serde_json::{Value, json};
 use test_containerd::Containerd;
 
-use super::registry::mock::{Mock, Reply};
 use super::*;
+use test_containerd::mock::{Mock, Reply};
 
 mod local;
 mod root;

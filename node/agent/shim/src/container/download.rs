@@ -33,7 +33,8 @@ pub(crate) fn run() -> ExitCode {
 }
 
 async fn download() -> Result<(), Box<dyn Error>> {
-    let mut client = sandkeeper_agent_base::http_client::builder()
+    let mut client = reqwest::Client::builder()
+        .user_agent(format!("sandkeeper/{}", sandkeeper_proto::PRODUCT_VERSION))
         .connect_timeout(CONNECT_TIMEOUT)
         .read_timeout(READ_TIMEOUT);
     if !Path::new(AUTHORITIES).exists() {

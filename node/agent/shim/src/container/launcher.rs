@@ -5,7 +5,7 @@
 
 use std::fs::{self, File};
 use std::io::{self, PipeWriter, Read as _, Write as _};
-use std::os::fd::AsFd;
+use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::fs::MetadataExt as _;
 use std::os::unix::process::CommandExt as _;
 use std::path::Path;
@@ -19,7 +19,7 @@ use sandkeeper_supervisor::disk_reserve::DiskReserve;
 
 use crate::cgroup::{Group, join_groups};
 use crate::container::nesting::{groups, mounts};
-use crate::container::{devices, public_bundle, shown_limits};
+use crate::container::{devices, on_demand, public_bundle, shown_limits};
 use crate::container_spec::{ContainerSpec, Flavor};
 use crate::forking::children::detach_from_parent;
 use crate::watch::required;
@@ -36,15 +36,23 @@ const MAX_MESSAGE_BYTES: u64 = 4_096;
 const HYBRID_MOUNT: &str = "/sys/fs/cgroup/unified";
 const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
-/// Starts the container. Its standard error is `stderr`, or else `stdout`.
+/// The container's output.
+#[derive(Clone, Copy)]
+pub(super) struct Streams<'a> {
+    pub(super) stdout: &'a PipeWriter,
+    /// `None`: errors go to `stdout`.
+    pub(super) stderr: Option<&'a File>,
+}
+
+/// Starts the container. `lookups`: see [`on_demand::Lookups::into_mount`].
 pub(super) fn become_runtime(
     dir: &SandboxDir,
     spec: &ShimSpec,
     container: &ContainerSpec,
-    stdout: &PipeWriter,
-    stderr: Option<&File>,
+    streams: Streams<'_>,
+    lookups: Option<&OwnedFd>,
 ) -> ! {
-    let Err(error) = run(dir, spec, container, stdout, stderr);
+    let Err(error) = run(dir, spec, container, streams, lookups);
     let _ = writeln!(io::stderr(), "{error}");
     std::process::exit(HOST_FAULT_EXIT_CODE)
 }
@@ -81,8 +89,8 @@ fn run(
     dir: &SandboxDir,
     spec: &ShimSpec,
     container: &ContainerSpec,
-    stdout: &PipeWriter,
-    stderr: Option<&File>,
+    Streams { stdout, stderr }: Streams<'_>,
+    lookups: Option<&OwnedFd>,
 ) -> Result<!, StageError> {
     dup2_stdout(stdout)
         .and_then(|()| dup2_stderr(stderr.map_or(stdout.as_fd(), AsFd::as_fd)))
@@ -122,7 +130,7 @@ fn run(
         super::host_mounts::mount(host_dir, container)
             .map_err(StageError::context(format!("cannot mount the host directory {}", host_dir.name)))?;
     }
-    mount_root(container).map_err(StageError::context("cannot mount the root file system"))?;
+    mount_root(dir, container, lookups).map_err(StageError::context("cannot mount the root file system"))?;
     shown_limits::prepare_gvisor(dir, container)
         .map_err(StageError::context("cannot show the limits to gVisor"))?;
     if devices_are_restricted && let Some(nesting) = &container.nesting {
@@ -257,7 +265,7 @@ fn hide_network_settings(scratch: &Path) -> io::Result<()> {
     mount_read_only("tmpfs", Path::new("/proc/sys/net/core"))
 }
 
-fn mount_root(container: &ContainerSpec) -> io::Result<()> {
+fn mount_root(dir: &SandboxDir, container: &ContainerSpec, lookups: Option<&OwnedFd>) -> io::Result<()> {
     if let Some(sysfs) = &container.sysfs {
         fs::create_dir(sysfs)?;
         mount_read_only("sysfs", sysfs)?;
@@ -268,7 +276,10 @@ fn mount_root(container: &ContainerSpec) -> io::Result<()> {
     fs::create_dir_all(&container.rootfs)?;
     // The mount needs space on a disk that may be full.
     let reserve = container.disk.as_deref().map(DiskReserve::release).transpose()?;
-    let mounted = container.overlay.mount(&container.rootfs);
+    let mounted = match &container.on_demand {
+        Some(source) => on_demand::mount(&container.overlay, source, lookups, dir.path(), &container.rootfs),
+        None => container.overlay.mount(&container.rootfs),
+    };
     if let Some(reserve) = reserve {
         reserve.restore();
     }

@@ -12,6 +12,7 @@ pub(crate) mod guard;
 mod host_mounts;
 mod launcher;
 pub mod nesting;
+pub mod on_demand;
 mod oom;
 mod output;
 mod poststop;
@@ -37,12 +38,13 @@ use rustix::process::WaitOptions;
 use self::guard::handles_signal;
 pub use self::host_mounts::has_idmapped_mounts;
 pub(super) use self::launcher::relay;
+use self::on_demand::Lookups;
 use self::oom::OomWatch;
 pub use self::probe::check_host;
 pub(super) use self::probe::probe;
 pub use super::container_spec::{
     ContainerSpec, DeviceNode, Devices, Flavor, Hook, MountIds, MountedHostDir, MountedImage, Nesting,
-    OciProgram, Restore, ShownLimits, Source,
+    OciProgram, OnDemand, Restore, ShownLimits, Source,
 };
 use crate::cgroup::Group;
 use crate::forking::children::{ChildExit, kill_children, kill_remaining, outcome_of, reap_next};
@@ -112,11 +114,14 @@ impl Launch {
         fchown(&stdout, Some(container.root), Some(container.root))?;
         let report = || File::options().read(true).write(true).open(dir.start_report());
         let errors = container.reports_start.then(report).transpose()?;
+        let lookups = Lookups::open(spec, container)?;
         if let Fork::Parent(pid) = fork()? {
+            lookups.map_or(Ok(()), Lookups::serve)?;
             return Ok(Self { pid, output, errors });
         }
         drop(output);
-        launcher::become_runtime(dir, spec, container, &stdout, errors.as_ref())
+        let streams = launcher::Streams { stdout: &stdout, stderr: errors.as_ref() };
+        launcher::become_runtime(dir, spec, container, streams, lookups.map(Lookups::into_mount).as_ref())
     }
 
     /// The last line that the launcher has printed, or else logged.

@@ -40,7 +40,13 @@ pub(crate) fn run(spec_path: &Path) -> Result<(), StageError> {
         fchown(&output, Some(container.root), Some(container.root))?;
         match fork()? {
             Fork::Parent(pid) => Ok(pid),
-            Fork::Child => launcher::become_runtime(&dir, &spec, container, &output, None),
+            Fork::Child => launcher::become_runtime(
+                &dir,
+                &spec,
+                container,
+                launcher::Streams { stdout: &output, stderr: None },
+                None,
+            ),
         }
     };
     let outcome = launch().and_then(|launcher| watch.wait_for_exit(&dir, launcher));

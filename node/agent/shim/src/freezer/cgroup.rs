@@ -63,11 +63,38 @@ impl Freezer {
         Ok(fs::read_to_string(file)?.lines().any(|line| line == frozen))
     }
 
+    /// Whether a freeze was requested, even if it is not complete.
+    fn is_freezing(&self) -> io::Result<bool> {
+        let (file, thawed) = match self {
+            Self::V1(path) => (path.join(FREEZER_STATE), THAWED),
+            Self::V2(path) => (path.join(FREEZE), "0"),
+        };
+        Ok(fs::read_to_string(file)?.trim() != thawed)
+    }
+
+    /// Whether any thread is running, or ready to run.
+    pub(super) fn has_running_thread(&self) -> io::Result<bool> {
+        let (path, list) = match self {
+            Self::V1(path) => (path, "tasks"),
+            Self::V2(path) => (path, "cgroup.threads"),
+        };
+        let is_running = |id: &str| {
+            let stat = id.parse().ok().and_then(|id| Process::new(id).and_then(|thread| thread.stat()).ok());
+            stat.is_some_and(|stat| stat.state == 'R')
+        };
+        let mut found = false;
+        walk(path, |group| {
+            found = found || fs::read_to_string(group.join(list))?.lines().any(is_running);
+            Ok(())
+        })?;
+        Ok(found)
+    }
+
     /// Kills the processes if they are frozen, and thaws them so that they die. They run no more code.
     pub fn kill_and_thaw(&self) -> io::Result<()> {
         let (Self::V1(path) | Self::V2(path)) = self;
         let group = Group::without_limits(path.clone());
-        let killed = if self.is_frozen().unwrap_or(false) { group.kill().map(drop) } else { Ok(()) };
+        let killed = if self.is_freezing().unwrap_or(false) { group.kill().map(drop) } else { Ok(()) };
         match self {
             // A nesting container may have paused containers of its own.
             Self::V1(_) => walk(path, |group| Self::V1(group.to_owned()).thaw()),

@@ -106,7 +106,8 @@ pub(super) fn logged(method: &str) -> Option<Logged> {
 
         "WhoAmI" | "WatchEvents" | "WaitSandbox" | "ExplainSandbox" | "ReadBuildLog" | "Verify"
         | "StatFile" | "FindUrlSigner" | "ResolveSshKey" | "Connect" | "Tunnel" | "DepartAgent"
-        | "RenewCertificate" | "CheckStore" | "StatObjects" | "ReadObject" | "CreateObject" => Never,
+        | "RenewCertificate" | "CheckStore" | "StatObjects" | "ReadObject" | "CreateObject"
+        | "ReadIndexBlob" | "ReportReads" | "FinishIndexing" => Never,
         read if read.starts_with("Get") || read.starts_with("List") => Never,
         _ => return None,
     })

@@ -8,7 +8,7 @@
 //! | `command_kind`, `audited` | the names of commands in metrics; their details in the audit log |
 //! | `scope`, `seal` | confining a caller to its namespace; encrypting a request's secrets |
 //! | `sandbox`, `template`, `job`, `volume`, `event`, `fleet`, `cluster` | the service of that name |
-//! | `catalog` | blobs, cluster images and builds |
+//! | `catalog` | blobs, cluster images, their indexes, and builds |
 //! | `relay` | the volume store, for agents without its credentials |
 //! | `runner` | the leader's reconciler for jobs and builds |
 //! | `task` | logs, commands, processes, files and ports: the calls that are relayed to a sandbox's agent |
@@ -71,7 +71,7 @@ use sandkeeper_control_leader::secrets::Secrets;
 use sandkeeper_control_leader::sessions::Sessions;
 use sandkeeper_control_leader::waiters::Waiters;
 use sandkeeper_control_metrics::{CommandLabels, Metrics};
-use sandkeeper_control_settings::{BackupSchedule, Reloadable, UserLimits};
+use sandkeeper_control_settings::{BackupSchedule, IndexAgents, Reloadable, UserLimits};
 use sandkeeper_failpoints::{Bug, planted};
 use sandkeeper_proto::v1;
 use sandkeeper_statemachine::{Outcome, Rejection, Request, Revision, State, VolumeId};
@@ -112,6 +112,7 @@ struct Inner {
     watchers: Pool,
     create_streams: Pool,
     transfers: catalog::Transfers,
+    read_hints: catalog::ReadHints,
     relay: relay::Relay,
     /// Bounds the calls that read the volume store at length.
     store_readers: Arc<Semaphore>,
@@ -149,6 +150,8 @@ pub struct Parts {
     pub user_limits: Reloadable<UserLimits>,
     /// Reading activity and logs needs the grants for entering the sandbox.
     pub activity_needs_grants: bool,
+    /// The agents to which this node assigns the indexing of any image.
+    pub index_agents: IndexAgents,
     /// This node's own schedule of backups.
     pub backups: Option<BackupSchedule>,
     /// Finds events.
@@ -192,6 +195,7 @@ impl Api {
             started: Instant::now(),
             pages: Pages::default(),
             transfers: catalog::Transfers::default(),
+            read_hints: catalog::ReadHints::default(),
             relay: relay::Relay::default(),
             watchers: Pool::new(MAX_WATCHERS, "watches of this node", "add control nodes"),
             create_streams: Pool::new(MAX_CREATE_STREAMS, "create streams of this node", "add control nodes"),

@@ -10,7 +10,7 @@ use sandkeeper_proto::legacy_reasons::report_cause;
 use sandkeeper_proto::v1;
 use sandkeeper_statemachine::limits::{MAX_ENDPOINT_BYTES, MAX_PORTS};
 use sandkeeper_statemachine::{
-    Adoptable, AgentSpec, Capabilities, Generation, Label, Lifecycle, Mode, Network, Origin, Phase,
+    Adoptable, AgentSpec, Capabilities, Generation, JobNeeds, Label, Lifecycle, Mode, Network, Origin, Phase,
     ReportedState, RequestId, Resources, Sandbox, SandboxId, SandboxName, SandboxSpec, SharedSpec, State,
 };
 use sandkeeper_vocabulary::nanos::MILLISECOND;
@@ -73,6 +73,8 @@ pub(super) fn create_command(
         restore,
         cluster_image: spec.template.root_image().map(cluster_image).map(Box::new),
         build: spec.template.is_build(),
+        // Any job can claim a warm instance.
+        may_run_cases: spec.template.is_warm() || spec.template.job_needs.is_some_and(JobNeeds::has_cases),
         layer_generation: layer_generation(sandbox),
         image_mounts: (spec.template.options().image_mounts().iter())
             .map(|mount| v1::ImageMount {

@@ -2,8 +2,8 @@
 
 use sandkeeper_statemachine::limits::MAX_SSH_COMMENT_BYTES;
 use sandkeeper_statemachine::{
-    BlobAction, CatalogAction, Command, CreateSandbox, JobCommand, Request, RequestId, SandboxId,
-    TemplateAction, TextMap,
+    BlobAction, CatalogAction, Command, CreateSandbox, IndexAction, JobCommand, Request, RequestId,
+    SandboxId, TemplateAction, TextMap,
 };
 
 /// A large command counts as one create for this many bytes.
@@ -50,6 +50,9 @@ pub(super) fn weight_of(request: &Request) -> usize {
             CatalogAction::Blob(BlobAction::Keep(names)) => names.iter().map(|name| name.len() + 24).sum(),
             CatalogAction::Tag(_, image) | CatalogAction::FinishBuild { image: Ok(image), .. } => {
                 size_of_val(&image.blobs[..])
+            }
+            CatalogAction::Index(_, IndexAction::Finish(_, result)) => {
+                result.as_ref().map_or_else(String::len, |layers| size_of_val(&layers[..]))
             }
             CatalogAction::StartBuild(new) => {
                 new.input.template.as_ref().map_or(0, |spec| spec.text_bytes() as usize)

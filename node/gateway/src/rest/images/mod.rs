@@ -33,11 +33,14 @@ struct Image {
     create_time: Option<Time>,
     /// The name is visible in all namespaces.
     shared: bool,
+    /// Sandboxes can start before their agent has downloaded it.
+    indexed: bool,
 }
 
 impl From<v1::Image> for Image {
     fn from(wire: v1::Image) -> Self {
-        let v1::Image { namespace, name, digest, media_type, size_bytes, create_time, shared } = wire;
+        let indexed = wire.index_status() == v1::ImageIndexStatus::Ready;
+        let v1::Image { namespace, name, digest, media_type, size_bytes, create_time, shared, .. } = wire;
         Self {
             namespace,
             name,
@@ -46,6 +49,7 @@ impl From<v1::Image> for Image {
             size_bytes,
             create_time: Time::from_nanos(create_time),
             shared,
+            indexed,
         }
     }
 }

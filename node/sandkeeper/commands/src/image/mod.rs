@@ -5,6 +5,7 @@ mod builds;
 mod documents;
 mod export;
 pub mod import;
+mod pull;
 pub mod upload;
 mod view;
 
@@ -21,7 +22,7 @@ use sandkeeper_client::v1;
 
 use super::target::RequestId;
 
-/// Build, import and manage the cluster's images
+/// Build, pull, import and manage the cluster's images
 ///
 /// A cluster image belongs to a namespace, and every agent can run it. `--image NAME` looks for an image of the
 /// namespace, then for a shared one, and then in the registry. `agent image` manages the images of one machine.
@@ -50,6 +51,14 @@ enum ImageCommand {
         after_help = "Examples:\n  sandkeeper image builds list\n  sandkeeper image builds logs 5f0c2a91"
     )]
     Builds(builds::BuildsCommand),
+    /// Copy images from their registries into the cluster
+    ///
+    /// Sandboxes then get them from the cluster under the same names, and start before the download once an image has its
+    /// index. The data passes through this machine, which uses your `docker login`. The command waits out rate limits, and
+    /// goes on after an image has failed. Repeat it to resume, or to follow moved tags: it copies only what is missing.
+    #[command(after_help = "Examples:\n  sandkeeper image pull python:3.13-slim node:26\n  \
+        sandkeeper image pull --file images.txt --wait\n  sandkeeper image pull --platform amd64,arm64 debian:13")]
+    Pull(Box<pull::PullArgs>),
     /// Upload the images of an archive
     ///
     /// The archive is a tar file of an OCI layout or the output of `docker save`, and may be compressed with gzip or
@@ -146,6 +155,7 @@ pub async fn run(args: ImageArgs, context: &Context) -> Result<(), CliError> {
     match args.command {
         ImageCommand::Build(args) => Box::pin(build::run(*args, context)).await,
         ImageCommand::Builds(command) => Box::pin(builds::run(command, context)).await,
+        ImageCommand::Pull(args) => Box::pin(pull::run(*args, context)).await,
         ImageCommand::Import { file, name } => {
             let imported = Box::pin(import::import(client, &namespace, file, name)).await?;
             output.response(&imported, |imported| view::images(&imported.images, false))

@@ -29,9 +29,14 @@ pub fn images(images: &[v1::Image], with_namespace: bool) -> String {
             human::bytes(image.size_bytes),
             human::age(image.create_time, unix_time::now_nanos()),
             shared(image),
+            index(image).to_owned(),
         ]
     };
-    table(["NAMESPACE", "NAME", "DIGEST", "SIZE", "AGE", "SHARED"], images.iter().map(row), with_namespace)
+    table(
+        ["NAMESPACE", "NAME", "DIGEST", "SIZE", "AGE", "SHARED", "INDEX"],
+        images.iter().map(row),
+        with_namespace,
+    )
 }
 
 /// The fields of an image, one per line.
@@ -43,8 +48,31 @@ pub fn image(image: &v1::Image) -> String {
         ("media type", image.media_type.clone()),
         ("size", human::bytes(image.size_bytes)),
         ("shared", shared(image)),
+        ("index", index_details(image)),
         ("tagged", human::moment_and_age(image.create_time, unix_time::now_nanos())),
     ])
+}
+
+fn index(image: &v1::Image) -> &'static str {
+    match image.index_status() {
+        v1::ImageIndexStatus::Unspecified => "none",
+        v1::ImageIndexStatus::Waiting => "waiting",
+        v1::ImageIndexStatus::Indexing => "indexing",
+        v1::ImageIndexStatus::Ready => "ready",
+        v1::ImageIndexStatus::Failed => "failed",
+    }
+}
+
+fn index_details(image: &v1::Image) -> String {
+    match image.index_status() {
+        v1::ImageIndexStatus::Waiting => {
+            "waiting for an agent in the control nodes' `index_agents`".to_owned()
+        }
+        v1::ImageIndexStatus::Failed => {
+            format!("failed: {}; pull or tag it again to retry", image.index_failure)
+        }
+        _ => index(image).to_owned(),
+    }
 }
 
 fn shared(image: &v1::Image) -> String {

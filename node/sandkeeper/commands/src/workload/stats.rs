@@ -70,7 +70,17 @@ fn table(sample: &v1::GetSandboxStatsResponse) -> String {
         ("disk", format!("{} at {}", share(disk.used_bytes, disk.size_bytes), disk.path))
     };
     rows.extend(stats.disks.iter().map(disk));
+    rows.extend(stats.image.as_deref().map(|image| ("image", image_text(image))));
     output::fields(rows)
+}
+
+fn image_text(image: &v1::ImageStats) -> String {
+    if !image.whole_reason.is_empty() {
+        return format!("unpacked whole, because {}", image.whole_reason);
+    }
+    let present = share(image.present_bytes, Some(image.total_bytes));
+    let error = if image.error.is_empty() { String::new() } else { format!("; {}", image.error) };
+    format!("on demand, {present} present, files awaited: {}{error}", image.awaited_files)
 }
 
 /// `12MiB`, or `12MiB of 48MiB (25%)`.

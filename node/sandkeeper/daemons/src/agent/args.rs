@@ -10,6 +10,7 @@ use clap::builder::BoolishValueParser;
 use clap::{Args, Subcommand, ValueEnum};
 use ipnet::Ipv4Net;
 use sandkeeper_agent::config::{AcceleratorChoice, CpuLevel, OnPressure, Reserve, StoreAccess};
+use sandkeeper_agent::images::ImageLoading;
 use sandkeeper_agent::{HostDir, QemuConfig, UpstreamProxy};
 use sandkeeper_cli_base::parse::{self, Confidential, Entry, ParseError};
 
@@ -88,6 +89,10 @@ pub struct AgentArgs {
     /// `evict` a sandbox that causes it and delete its files, or `ignore` it [default: evict]
     #[arg(long, env = "SANDKEEPER_ON_PRESSURE", value_name = "ACTION", value_parser = on_pressure, hide_env_values = true)]
     pub(super) on_pressure: Option<OnPressure>,
+    /// How containers get an indexed cluster image: `on-demand` starts at once and fetches each file when it is opened,
+    /// `background` also fetches the rest meanwhile, and `whole` unpacks it first and indexes nothing [default: background]
+    #[arg(long, env = "SANDKEEPER_IMAGE_LOADING", value_name = "MODE", value_parser = image_loading, hide_env_values = true)]
+    pub(super) image_loading: Option<ImageLoading>,
     /// How to reach the volume store: `relay` through the control nodes, which needs no credentials, or `direct`
     /// [default: direct]
     #[arg(long, env = "SANDKEEPER_STORE_ACCESS", value_name = "MODE", value_parser = store_access, hide_env_values = true)]
@@ -385,6 +390,7 @@ impl AgentArgs {
         file.value(&mut self.disk, "disk", parse::size);
         file.value(&mut self.disk_reserve, "disk_reserve", reserve);
         file.value(&mut self.on_pressure, "on_pressure", on_pressure);
+        file.value(&mut self.image_loading, "image_loading", image_loading);
         file.value(&mut self.store_access, "store_access", store_access);
         file.text(&mut self.volume_store, "volume_store");
         file.value(&mut self.processes, "processes", parse::number);
@@ -430,6 +436,15 @@ fn reserve(text: &str) -> Result<Reserve, ParseError> {
     let Some(percent) = text.trim().strip_suffix('%') else { return parse::size(text).map(Reserve::Bytes) };
     let percent = percent.parse().ok().filter(|percent| *percent < 100);
     percent.map(Reserve::Percent).ok_or_else(|| "expected a whole percentage below 100, such as 20%".into())
+}
+
+fn image_loading(text: &str) -> Result<ImageLoading, ParseError> {
+    match text {
+        "background" => Ok(ImageLoading::Background),
+        "on-demand" => Ok(ImageLoading::OnDemand),
+        "whole" => Ok(ImageLoading::Whole),
+        _ => Err("expected background, on-demand or whole".into()),
+    }
 }
 
 fn on_pressure(text: &str) -> Result<OnPressure, ParseError> {

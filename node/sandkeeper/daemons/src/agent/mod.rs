@@ -148,7 +148,11 @@ fn runtime_config(args: &AgentArgs, origins: &Origins) -> Result<RuntimeConfig, 
             let problem = "a pipe cannot be used, because every pull reads the credentials again; use a file";
             return Err(origins.error("registry_config", problem));
         }
-        Ok(ImagesConfig { registries, ..ImagesConfig::default() })
+        Ok(ImagesConfig {
+            registries,
+            loading: args.image_loading.unwrap_or_default(),
+            ..ImagesConfig::default()
+        })
     };
     Ok(match runtime {
         Runtime::Process | Runtime::Qemu if userns => {

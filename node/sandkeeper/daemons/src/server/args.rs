@@ -191,6 +191,17 @@ pub struct ServerArgs {
         hide_env_values = true
     )]
     pub(super) activity_needs_grants: Option<bool>,
+    /// Agents that are trusted to index images, so that sandboxes start before the download, comma-separated; `*` is all
+    /// [default: only an image's builder]
+    #[arg(
+        long,
+        env = "SANDKEEPER_INDEX_AGENTS",
+        value_name = "AGENT",
+        value_parser = parse::entry(parse::any),
+        value_delimiter = ',',
+        hide_env_values = true
+    )]
+    pub(super) index_agents: Vec<Entry<String>>,
     /// Interval between leader heartbeats, in milliseconds [default: 50]
     #[arg(long, env = "SANDKEEPER_HEARTBEAT_MS", value_name = "MS", hide_env_values = true)]
     pub(super) heartbeat_ms: Option<u64>,
@@ -267,6 +278,7 @@ impl ServerArgs {
         file.value(&mut self.user_streams, "user_streams", parse::number);
         file.value(&mut self.max_tunnels, "max_tunnels", parse::number);
         file.boolean(&mut self.activity_needs_grants, "activity_needs_grants");
+        file.list(&mut self.index_agents, "index_agents", parse::any);
         file.value(&mut self.heartbeat_ms, "heartbeat_ms", parse::number);
         file.value(&mut self.election_ms, "election_ms", parse::number);
     }

@@ -13,7 +13,9 @@ use std::time::Duration;
 use anyhow::Error;
 use sandkeeper_cli_base::context::Globals;
 use sandkeeper_cli_base::error::CliError;
-use sandkeeper_control::config::{self, Config, DEFAULT_API_PORT, DEFAULT_HTTP_PORT, DEFAULT_PEER_PORT};
+use sandkeeper_control::config::{
+    self, Config, DEFAULT_API_PORT, DEFAULT_HTTP_PORT, DEFAULT_PEER_PORT, IndexAgents,
+};
 use sandkeeper_store::StoreUrl;
 use sandkeeper_transport::shares::DEFAULT_MAX_TUNNELS;
 
@@ -22,6 +24,7 @@ use self::identity::Checker;
 use self::joining::Joining;
 use crate::audit::AuditArgs;
 use crate::reload::{Loaded, Reload};
+use crate::settings::Origins;
 use crate::{service, settings};
 
 /// Two agent heartbeats. With less, one late heartbeat would mark an agent LOST.
@@ -135,6 +138,7 @@ fn resolve(mut args: ServerArgs) -> Result<Resolved, CliError> {
         user_limits: config::Reloadable::new(user_limits),
         max_tunnels: args.max_tunnels.map_or(DEFAULT_MAX_TUNNELS, usize::from),
         activity_needs_grants: args.activity_needs_grants.unwrap_or_default(),
+        index_agents: index_agents(args.index_agents.into_iter().flatten(), &origins)?,
         max_cluster_version: args.max_cluster_version.unwrap_or(config::CLUSTER_VERSION),
         placement: args.placement.unwrap_or_default().strategy(),
         orphan_grace: args.orphan_grace.unwrap_or(config::DEFAULT_ORPHAN_GRACE),
@@ -163,6 +167,17 @@ fn resolve(mut args: ServerArgs) -> Result<Resolved, CliError> {
     // A reload must reject these too, although they apply only at the start.
     args.service.traces.resolve(&origins)?;
     Ok(Resolved { config, joining, audit: args.audit, loaded: Loaded::new(args.service, origins) })
+}
+
+fn index_agents(entries: impl Iterator<Item = String>, origins: &Origins) -> Result<IndexAgents, CliError> {
+    let mut agents = IndexAgents::default();
+    for entry in entries {
+        let invalid = |error| {
+            origins.error("index_agents", format!("`{entry}` is neither `*` nor an agent's id: {error}"))
+        };
+        agents.add(&entry).map_err(invalid)?;
+    }
+    Ok(agents)
 }
 
 /// Parsed here and not by clap, whose error would repeat a URL that wrongly contains credentials.

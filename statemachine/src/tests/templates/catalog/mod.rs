@@ -3,6 +3,7 @@
 mod builds;
 mod containers;
 mod images;
+mod indexes;
 mod jobs;
 mod kept_files;
 mod layers;

@@ -3,8 +3,8 @@
 //! Architecture invariant: layers are untrusted. The kernel resolves each entry's parent as if the directory were the
 //! root, and the last name of a path is never followed.
 
-mod headers;
-mod sparse;
+pub(super) mod headers;
+pub(super) mod sparse;
 
 use std::collections::HashSet;
 use std::ffi::OsStr;
@@ -31,7 +31,7 @@ use super::if_exists;
 const WHITEOUT: &[u8] = b".wh.";
 const OPAQUE: &str = ".wh..wh..opq";
 /// The most entries of a layer.
-const MAX_ENTRIES: usize = 5_000_000;
+pub(super) const MAX_ENTRIES: usize = 5_000_000;
 /// The most links that one path may lead through, as in Linux.
 const MAX_LINKS: u32 = 40;
 /// The disk space that an entry counts for, besides its content.
@@ -73,12 +73,30 @@ pub(crate) fn apply(
     ids: IdMap,
     limits: &Limits<'_>,
 ) -> Result<u64, ApplyError> {
+    apply_index(tar, root, ids, limits, None)
+}
+
+/// The type of an index's entry that stands for a file. Its link name is the number of its content.
+pub(super) const PLACEHOLDER: u8 = b'C';
+
+/// Called for each new regular file before it gets its attributes, with the number of its content if it is a placeholder.
+pub(super) type OnFile<'a> = &'a dyn Fn(&File, Option<usize>) -> io::Result<()>;
+
+/// Like [`apply`]. With `on_file`, the stream may have placeholders.
+pub(super) fn apply_index(
+    tar: &mut dyn Read,
+    root: &File,
+    ids: IdMap,
+    limits: &Limits<'_>,
+    on_file: Option<OnFile<'_>>,
+) -> Result<u64, ApplyError> {
     let unnamed = |error| ApplyError { entry: None, error };
     let headers = Headers::new();
     let mut layer = Applier {
         root,
         ids,
         limits,
+        on_file,
         bytes: 0,
         hole_bytes: 0,
         checked: 0,
@@ -124,6 +142,7 @@ struct Applier<'a> {
     root: &'a File,
     ids: IdMap,
     limits: &'a Limits<'a>,
+    on_file: Option<OnFile<'a>>,
     bytes: u64,
     hole_bytes: u64,
     /// The value of `bytes` up to which the disk is known to have space.
@@ -211,6 +230,12 @@ impl Applier<'_> {
                     Some(map) => self.copy(&mut map.expand(entry), &mut file)?,
                     None => self.copy(entry, &mut file)?,
                 }
+                self.on_file.map_or(Ok(()), |on_file| on_file(&file, None))?;
+            }
+            _ if let Some(on_file) = self.on_file.filter(|_| kind.as_byte() == PLACEHOLDER) => {
+                let number =
+                    link.to_str().and_then(|number| number.parse().ok()).ok_or(ErrorKind::InvalidData)?;
+                on_file(&File::create_new(target)?, Some(number))?;
             }
             EntryType::Symlink => symlink(link, target)?,
             EntryType::Link => return self.hard_link(&clean(&link), target, extensions),
@@ -278,7 +303,7 @@ impl Applier<'_> {
     ) -> io::Result<()> {
         let content = self.limits.content;
         let is_exact = self.is_exact(extensions);
-        if is_exact {
+        if is_exact || (content == Content::Layer && header.entry_type().is_dir()) {
             // A directory has those of lower layers, and a new file inherits an access control list.
             for name in exact::attribute_names(target)?.iter().filter(|name| content.keeps(name)) {
                 lremovexattr(target, name)?;
@@ -441,7 +466,7 @@ impl Applier<'_> {
 }
 
 /// The absolute path without `.` and `..`.
-fn clean(path: &Path) -> PathBuf {
+pub(super) fn clean(path: &Path) -> PathBuf {
     let mut clean = PathBuf::from("/");
     for part in path.components() {
         match part {

@@ -77,7 +77,7 @@ impl Store {
                 files::remove(&path).map_err(|fault| fault.source)?;
             }
         }
-        Ok(())
+        self.collect_contents()
     }
 
     /// Visits children before their parents, so that no layer ever lacks one below it.
@@ -104,6 +104,7 @@ impl Store {
         let Some(lock) = lock_unused(path)? else { return Ok(false) };
         let is_old = lock.metadata()?.modified()?.elapsed().is_ok_and(|age| age > KEPT_FOR.unsigned_abs());
         if is_old {
+            self.note_removal(path)?;
             fs::rename(path, self.dir.join(TMP).join(Uuid::new_v4().to_string()))?;
         }
         lock.unlock()?;

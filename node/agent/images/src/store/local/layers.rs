@@ -33,7 +33,7 @@ use super::{EMPTY, LAYERS, Store, TMP, file_name, lock_shared};
 use crate::store::types::{Layer, UnpackError};
 
 const RECORD: &str = "layer.json";
-const FILES: &str = "fs";
+pub(super) const FILES: &str = "fs";
 /// A layer may unpack to this many times its size, plus [`EXPANSION_ALLOWANCE`]. Ordinary layers reach about 3.
 const MAX_EXPANSION: u64 = 100;
 /// Allows for preallocated files, such as those of a database.
@@ -141,7 +141,7 @@ pub fn unpack_nested(
     apply(&mut decompress(archive)?, top, ids, &limits).map(drop).map_err(io::Error::from)
 }
 
-fn max_unpacked(blob: &File) -> io::Result<u64> {
+pub(super) fn max_unpacked(blob: &File) -> io::Result<u64> {
     Ok(blob.metadata()?.len() * MAX_EXPANSION + EXPANSION_ALLOWANCE)
 }
 
@@ -172,6 +172,18 @@ impl Store {
 
     /// Unpacks a layer on top of `below`. Dropping the future stops the work.
     pub(crate) async fn unpack_one(&self, layer: &Layer, below: &str) -> Result<(), UnpackError> {
+        self.add_layer(layer, below, Self::extract).await
+    }
+
+    /// Adds a layer, unless it exists. `write` has the arguments of [`Self::extract`].
+    pub(super) async fn add_layer(
+        &self,
+        layer: &Layer,
+        below: &str,
+        write: impl FnOnce(&Self, &Layer, &str, &Path, &CancellationToken) -> Result<u64, UnpackError>
+        + Send
+        + 'static,
+    ) -> Result<(), UnpackError> {
         let store = self.clone();
         let layer = layer.clone();
         let below = below.to_owned();
@@ -187,12 +199,17 @@ impl Store {
             let created =
                 store.lock().and_then(|_lock| fs::create_dir(&dir).and_then(|()| lock_shared(&dir)));
             let _lock = created.map_err(fault)?;
-            let unpacked = store.extract(&layer, &below, &dir, &cancelled);
+            let unpacked = write(&store, &layer, &below, &dir, &cancelled);
             let committed =
                 unpacked.and_then(|bytes| store.commit(&layer, &below, &dir, bytes).map_err(fault));
             committed.and(files::remove(&dir).map_err(|removal| fault(removal.source)))
         })
         .await
+    }
+
+    /// [`Self::check_space`], for work that can be cancelled.
+    pub(crate) fn check_space_unless(&self, cancelled: &CancellationToken, bytes: u64) -> io::Result<()> {
+        if cancelled.is_cancelled() { Err(io::Error::other("cancelled")) } else { self.check_space(bytes) }
     }
 
     /// Waits while another process that shares the store unpacks the layer, and then keeps others waiting.
@@ -229,13 +246,7 @@ impl Store {
         let root = lower.scratch_overlay(dir).and_then(|overlay| overlay.open_detached()).map_err(fault)?;
         let blob = File::open(self.blob_path(&layer.blob.digest)).map_err(fault)?;
         let bytes = max_unpacked(&blob).map_err(fault)?;
-        let check = |bytes| {
-            if cancelled.is_cancelled() {
-                Err(io::Error::other("cancelled"))
-            } else {
-                self.check_space(bytes)
-            }
-        };
+        let check = |bytes| self.check_space_unless(cancelled, bytes);
         let limits = Limits { bytes, content: Content::Layer, check: &check };
         // One thread decompresses, a second one hashes, and this one writes the files.
         let pipeline = || {
@@ -283,7 +294,7 @@ impl Store {
 }
 
 /// Keeps the disk writing during `work`, so that the sync after it has little left to wait for.
-fn while_syncing<T>(dir: &Path, work: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
+pub(super) fn while_syncing<T>(dir: &Path, work: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
     let dir = File::open(dir)?;
     let (working, done) = mpsc::channel::<()>();
     let syncs = thread::Builder::new().spawn(move || {
@@ -303,7 +314,7 @@ fn names_below(layer: &Path) -> io::Result<Vec<String>> {
 }
 
 /// Detects the compression by content, because archives often state the wrong media type.
-fn decompress(blob: File) -> io::Result<Box<dyn Read + Send>> {
+pub(super) fn decompress(blob: File) -> io::Result<Box<dyn Read + Send>> {
     let mut blob = BufReader::with_capacity(256 * 1024, blob);
     Ok(match Compression::detect(blob.fill_buf()?) {
         Some(Compression::Gzip) => Box::new(MultiGzDecoder::new(blob)),
@@ -313,7 +324,7 @@ fn decompress(blob: File) -> io::Result<Box<dyn Read + Send>> {
 }
 
 /// Whether another host could unpack the layer.
-fn is_host_fault(error: &io::Error) -> bool {
+pub(crate) fn is_host_fault(error: &io::Error) -> bool {
     let host_faults =
         [Errno::IO, Errno::DQUOT, Errno::ROFS, Errno::NOMEM, Errno::MFILE, Errno::NFILE, Errno::UCLEAN];
     matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::Unsupported)

@@ -4,6 +4,8 @@
 //! names/<hash of the name>   a name, its target, and everything that it keeps ([`names`])
 //! blobs/<digest>             verified blobs
 //! layers/<chain id>/         fs/ and layer.json: an unpacked layer ([`layers`])
+//!                            or a layer of placeholders, with its table of contents ([`placeholders`])
+//! contents/<scope>/          the contents of placeholders ([`contents`])
 //! partial/                   blobs that are being downloaded
 //! tmp/                       layers that are being unpacked or deleted
 //! ```
@@ -16,8 +18,11 @@
 
 mod apply;
 mod collect;
+mod contents;
+mod index;
 mod layers;
 mod names;
+mod placeholders;
 mod read_ahead;
 mod writer;
 
@@ -38,13 +43,19 @@ use sandkeeper_volumes::Reserve;
 use sandkeeper_volumes::disk_space::{INODES_LEFT, Level, MIB, Space};
 
 pub(crate) use self::apply::{Limits, apply};
+pub(crate) use self::contents::{Contents, Receiver, is_damage};
+pub(crate) use self::index::{Content, ContentName, MAX_INDEX_BYTES, Table, build_index};
+pub(crate) use self::layers::is_host_fault;
 pub use self::layers::{Layers, unpack_into, unpack_nested};
+pub use self::placeholders::is_placeholder;
+pub(crate) use self::placeholders::{is_on_demand, on_demand_id};
 pub(crate) use self::writer::Writer;
 use crate::scope::Scope;
 
 const NAMES: &str = "names";
 const BLOBS: &str = "blobs";
 const LAYERS: &str = "layers";
+const CONTENTS: &str = "contents";
 const PARTIAL: &str = "partial";
 const TMP: &str = "tmp";
 /// The only layer of an image that has none.
@@ -60,6 +71,18 @@ pub(crate) struct Store {
     reserve: Reserve,
     /// The locks of its lease. `None`: it has no lease.
     held: Option<Arc<Mutex<HashMap<PathBuf, File>>>>,
+}
+
+/// A directory that is removed when this is dropped, which blocks. The collector removes that of a killed process.
+pub(crate) struct Scratch {
+    dir: tempfile::TempDir,
+    _lock: Option<File>,
+}
+
+impl Scratch {
+    pub(crate) fn path(&self) -> &Path {
+        self.dir.path()
+    }
 }
 
 impl Store {
@@ -119,6 +142,15 @@ impl Store {
     pub(super) fn leased(&self) -> io::Result<Self> {
         self.create()?;
         Ok(Self { held: Some(Arc::default()), ..self.clone() })
+    }
+
+    /// A new directory for temporary files.
+    pub(crate) fn scratch(&self) -> io::Result<Scratch> {
+        self.create()?;
+        // A collection removes what is not locked.
+        let _lock = self.lock()?;
+        let dir = tempfile::tempdir_in(self.dir.join(TMP))?;
+        Ok(Scratch { _lock: lock_shared(dir.path())?, dir })
     }
 
     /// Adds an entry to the lease, if the store has one. Returns whether the entry exists.

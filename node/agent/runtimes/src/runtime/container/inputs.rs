@@ -14,6 +14,7 @@ use sandkeeper_supervisor::home_owner::{self, Owner};
 
 use super::disk::{self, Disk};
 use super::docker::AsDocker;
+use super::on_demand::{self, Obtained};
 use super::user::User;
 use crate::runtime::images::{StartError, ensure, ensure_pinned, pin};
 use crate::runtime::volumes::{MountFailure, MountedVolume, SandboxVolumes};
@@ -33,6 +34,8 @@ pub(in crate::runtime) struct Inputs {
     /// The other volumes, in mount order.
     pub(in crate::runtime) binds: Vec<MountedVolume>,
     pub(in crate::runtime) as_docker: AsDocker,
+    /// Why its cluster image is not loaded on demand, if the runtime has asked for that.
+    pub(in crate::runtime) whole_reason: Option<String>,
 }
 
 /// Where an agent gets the inputs.
@@ -44,6 +47,8 @@ pub(in crate::runtime) struct Sources<'a> {
     pub(in crate::runtime) ids: IdMap,
     /// The image of the writable layer that the container continues with.
     pub(in crate::runtime) kept_image: Option<&'a Arc<Image>>,
+    /// The runtime can mount an image that is loaded on demand.
+    pub(in crate::runtime) loads_on_demand: bool,
 }
 
 /// Pulls the image and mounts the volumes concurrently. After a failure, no volume is held.
@@ -69,15 +74,27 @@ pub(in crate::runtime) async fn obtain(
             (None, Some((volume, dir))) => {
                 Box::pin(image_of_disk(sources, spec, volume, dir.join(ROOT))).await?
             }
-            (None, None) if let Some(image) = sources.kept_image => (Arc::clone(image), None),
-            (None, None) if spec.build => (Arc::new(Image::scratch()), None),
-            (None, None) => (ensure(sources.waiting, sources.images, spec, spec.stored_image()).await?, None),
+            (None, None) if let Some(image) = sources.kept_image => {
+                (Obtained::whole(Arc::clone(image), "it continues with kept files"), None)
+            }
+            (None, None) if spec.build => (Obtained::from(Arc::new(Image::scratch())), None),
+            (None, None) => (obtain_image(sources, spec).await?, None),
         };
         Ok((image, disk, machine.map(|(_, dir)| dir)))
     };
     let ((image, disk, machine), binds) = tokio::try_join!(root, binds)?;
     hold.keep();
-    Ok(Inputs { image, disk, machine, binds, as_docker: AsDocker::new(spec) })
+    let Obtained { image, whole_reason } = image;
+    let whole_reason = whole_reason.filter(|_| image.name.owner().is_some());
+    Ok(Inputs { image, disk, machine, binds, as_docker: AsDocker::new(spec), whole_reason })
+}
+
+/// The image that the spec names.
+async fn obtain_image(sources: Sources<'_>, spec: &SandboxSpec) -> Result<Obtained, StartError> {
+    if sources.loads_on_demand && spec.cluster_image.is_some() {
+        return Box::pin(on_demand::obtain(sources.waiting, sources.images, spec)).await;
+    }
+    ensure(sources.waiting, sources.images, spec, spec.stored_image()).await.map(Obtained::from)
 }
 
 /// Mounts a machine volume. Unless the container is restored, this removes the memory of an earlier generation. The files
@@ -138,19 +155,23 @@ async fn image_of_disk(
     spec: &SandboxSpec,
     volume: &VolumeSpec,
     dir: PathBuf,
-) -> Result<(Arc<Image>, Option<Disk>), StartError> {
+) -> Result<(Obtained, Option<Disk>), StartError> {
     let disk = blocking(move || Disk::open(dir)).await?;
     adopt(sources.ids.for_sandbox(spec), volume, disk.upper()).await?;
     let waiting = sources.waiting;
     let images = sources.images;
-    let image = match disk.image() {
-        None => ensure(waiting, images, spec, spec.stored_image()).await?,
-        Some(pinned) => ensure_pinned(waiting, images, spec, "the disk", pinned).await?,
+    let is_of_spec = |pinned: &str| spec.cluster_image.as_deref() == Some(pinned);
+    let obtained = match disk.image().filter(|pinned| !is_of_spec(pinned)) {
+        None => obtain_image(sources, spec).await?,
+        Some(pinned) => {
+            let image = ensure_pinned(waiting, images, spec, "the disk", pinned).await?;
+            Obtained::whole(image, "its disk was first started on another image")
+        }
     };
-    let image = pin(images, &image).await?;
+    let image = pin(images, &obtained.image).await?;
     let name = image.name.to_string();
     let disk = blocking(move || disk.record_image(name)).await?;
-    Ok((image, Some(disk)))
+    Ok((Obtained { image, ..obtained }, Some(disk)))
 }
 
 /// Makes `user` the owner of a home, and of each writable volume that is still empty.

@@ -9,6 +9,7 @@ pub(super) mod init_layer;
 pub(super) mod inputs;
 pub(super) mod mount_points;
 mod mounts;
+mod on_demand;
 pub(super) mod seccomp;
 pub(super) mod spec;
 pub(super) mod supervisor;

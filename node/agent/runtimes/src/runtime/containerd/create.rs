@@ -173,9 +173,11 @@ async fn prepare_container(
     instructions: &Instructions,
 ) -> Result<PreparedContainer, StartError> {
     let Shared { images, volumes, waiting, ids, .. } = &**shared;
-    let inputs =
-        inputs::obtain(Sources { images, volumes, waiting, ids: *ids, kept_image: None }, &order.spec)
-            .await?;
+    let inputs = inputs::obtain(
+        Sources { images, volumes, waiting, ids: *ids, kept_image: None, loads_on_demand: false },
+        &order.spec,
+    )
+    .await?;
     if let Some(source) =
         inputs.disk.as_ref().map(Disk::dir).or(inputs.binds.first().map(|volume| &*volume.source))
         && let Some(reason) = mount_visibility::hidden_volume(&shared.config.address, source).await

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use sandkeeper_agent_shim::freezer;
+use sandkeeper_agent_shim::freezer::{self, Suspension};
 use sandkeeper_async::blocking;
 
 use super::{RuntimeFault, Shims};
@@ -34,7 +34,11 @@ pub(super) async fn set_frozen(shims: &Shims, sandbox_id: &str, frozen: bool) ->
     let dir = shims.guards.dir(sandbox_id);
     let layers = Arc::clone(&shims.layers);
     let changed = blocking(move || match (dir.read_spec()?, dir.read_process()?) {
-        (Some(spec), Some(shim)) if frozen => freezer::freeze(&spec, shim).inspect(|()| layers.seal(&spec)),
+        (Some(spec), Some(shim)) if frozen => freezer::suspend(&spec, shim).map(|suspension| {
+            if suspension == Suspension::Frozen {
+                layers.seal(&spec);
+            }
+        }),
         (Some(spec), Some(shim)) => freezer::thaw(&dir, &spec, shim),
         // It has been removed meanwhile.
         _ => Ok(()),

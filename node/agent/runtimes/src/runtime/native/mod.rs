@@ -309,7 +309,11 @@ impl Tasks for NativeRuntime {
 #[async_trait]
 impl Measurement for NativeRuntime {
     async fn stats(&self, sandbox: &SandboxSpec) -> Result<SandboxStats, ExecError> {
-        stats::stats(&self.shims, sandbox).await
+        let mut stats = stats::stats(&self.shims, sandbox).await?;
+        if let Some(containers) = self.containers.as_ref().filter(|_| sandbox.cluster_image.is_some()) {
+            stats.image = containers.image_stats(sandbox).await.map(Box::new);
+        }
+        Ok(stats)
     }
 
     async fn counters(&self, sandbox_id: &str) -> Option<Counters> {

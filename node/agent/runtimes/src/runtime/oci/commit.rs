@@ -179,7 +179,8 @@ impl Containers {
         let image =
             self.image_of(&source.sandbox, &source.container).await.map_err(|error| with_causes(&*error))?;
         let base = store.open(&image).await.map_err(|error| with_causes(&error))?;
-        if base.image.lower != source.container.image_layers() {
+        // An image that is loaded on demand is named by its digest, and has just been unpacked whole.
+        if source.container.on_demand.is_none() && base.image.lower != source.container.image_layers() {
             return Err(format!(
                 "its agent has replaced the image {} since the start; name images by digest",
                 image.name

@@ -100,6 +100,13 @@ impl Containers {
         let guards = &self.shims.guards;
         let id = &sandbox.sandbox_id;
         let kept_image = match kept {
+            // The spec names the same image, so the start need not wait for all of it.
+            Some(layer)
+                if layer.container.on_demand.is_some()
+                    && sandbox.cluster_image.as_ref() == Some(&layer.container.image) =>
+            {
+                None
+            }
             Some(layer) => Some(self.kept_image(layer).await?),
             None => None,
         };
@@ -109,6 +116,7 @@ impl Containers {
             waiting: &shims.waiting,
             ids: self.ids,
             kept_image: kept_image.as_ref(),
+            loads_on_demand: true,
         };
         let (inputs, mounted) =
             tokio::try_join!(inputs::obtain(sources, sandbox), Box::pin(self.obtain_image_mounts(sandbox)))?;
@@ -212,6 +220,8 @@ impl Containers {
             && network.namespace.is_some()
             && !sandbox.nesting()
             && program.flavor != Flavor::Runsc;
+        let on_demand =
+            self.images.contents_of(&sandbox.namespace, image).await.map_err(|error| start_error(&error))?;
         let mut container = ContainerSpec {
             other_groups: runc_group.map_or_default(|own| cgroup::in_every_hierarchy(&own.join(id))),
             program,
@@ -237,6 +247,8 @@ impl Containers {
                 image.name.pinned(&image.digest).to_string()
             },
             unpacked_layers: Vec::new(),
+            on_demand,
+            whole_reason: inputs.whole_reason.clone().unwrap_or_default(),
             image_mounts: Vec::new(),
             host_dirs: Vec::new(),
             devices: None,

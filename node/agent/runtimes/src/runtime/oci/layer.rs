@@ -128,12 +128,16 @@ impl Containers {
             .image_of(&layer.sandbox, &layer.container)
             .await
             .map_err(|error| cannot(with_causes(&*error)))?;
-        let _layers = self.images.layers(&image).await.map_err(|error| cannot(with_causes(&error)))?;
+        let layers = self.images.layers(&image).await.map_err(|error| cannot(with_causes(&error)))?;
         let path = working_dir(&layer.sandbox, &image.config).join(path);
         if let Some(volume) = layer.sandbox.volumes.iter().find(|volume| is_on_volume(&path, volume)) {
             return Err(cannot(format!("{} has files of {volume}; start the sandbox first", path.display())));
         }
-        let task = Task::ReadLayer { overlay: layer.container.overlay, path };
+        let mut overlay = layer.container.overlay;
+        if let Some(whole) = layers.as_ref().filter(|_| layer.container.on_demand.is_some()) {
+            overlay.lower.clone_from(&whole.lower);
+        }
+        let task = Task::ReadLayer { overlay, path };
         let order = Order { host: None, groups: Vec::new(), open_files: self.config.open_files, task };
         start_copy(Arc::clone(&self.shims.guards.fork_client), order).await
     }

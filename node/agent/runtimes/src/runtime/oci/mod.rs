@@ -5,6 +5,7 @@
 //! DATA/work/<sandbox_id>/        the writable layer
 //! DATA/layers/                   the writable layers that outlast their generation
 //! DATA/images/                   the image store
+//! DATA/contents.sock             where shims ask for the files of images that are loaded on demand
 //! DATA/builds/                   the step cache of builds
 //! DATA/supervisors/              the copies of this program that containers run
 //! ```
@@ -43,7 +44,7 @@ use sandkeeper_agent_images::{Images, Slots};
 use sandkeeper_agent_settings::{AgentConfig, OciConfig, credential_paths};
 use sandkeeper_agent_shim::container::{Flavor, OciProgram, check_host};
 use sandkeeper_async::blocking;
-use sandkeeper_proto::v1::OfferedDevices;
+use sandkeeper_proto::v1::{ImageStats, OfferedDevices};
 use sandkeeper_vocabulary::capabilities::RESIZE;
 use tokio::sync::{Semaphore, watch};
 
@@ -205,6 +206,19 @@ impl Containers {
     pub(super) fn has_own_stack(&self, spec: &SandboxSpec) -> bool {
         spec.network != NetworkMode::Host
             && class_of(spec, &self.programs).is_ok_and(|program| program.flavor == Flavor::Runsc)
+    }
+
+    /// How much of a container's cluster image this agent has. `None`: an earlier release has started it.
+    pub(super) async fn image_stats(&self, sandbox: &SandboxSpec) -> Option<ImageStats> {
+        let dir = self.shims.guards.dir(&sandbox.sandbox_id);
+        let container = blocking(move || dir.read_spec()).await.ok()??.container?;
+        if container.on_demand.is_some() {
+            return Some(
+                self.images.stats(&sandbox.sandbox_id, &sandbox.namespace, container.layers_lock).await,
+            );
+        }
+        let whole_reason = Some(container.whole_reason).filter(|reason| !reason.is_empty())?;
+        Some(ImageStats { whole_reason, ..ImageStats::default() })
     }
 
     /// Removes unused image content, and the copies of this program that no container runs.

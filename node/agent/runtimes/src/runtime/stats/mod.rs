@@ -107,6 +107,7 @@ pub(super) async fn measure(
         oom_kills: last.oom_kills,
         disks,
         history: Vec::new(),
+        image: None,
     })
 }
 

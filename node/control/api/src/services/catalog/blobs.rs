@@ -6,28 +6,22 @@ use futures::{StreamExt, TryStreamExt};
 use sandkeeper_proto::v1;
 use sandkeeper_proto::v1::blob_service_server::BlobService;
 use sandkeeper_statemachine::{Actor, BlobAction, CatalogAction, Label, Rejection, Sandbox};
-use tokio::sync::mpsc;
-use tokio_stream::wrappers::ReceiverStream;
-use tokio_util::task::AbortOnDropHandle;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::upload::Uploaded;
-use super::{IDLE_TIMEOUT, commit, wait_for_permit};
+use super::{commit, wait_for_permit};
 use crate::access::{Caller, audit, speaks_for};
 use crate::services::Api;
 use crate::services::call::{Call, DEFAULT_DEADLINE};
 use crate::services::convert::{image as convert, invalid};
 use crate::services::scope::{Confined, Namespaced};
-use crate::services::status::{RpcResult, rejected, shutting_down, unavailable};
-
-/// The data in one message of a download. The allocator is slow to reclaim larger buffers that cross threads.
-pub(in crate::services) const MESSAGE_BYTES: usize = 63 * 1024;
+use crate::services::status::{RpcResult, rejected};
 
 type Download = Result<v1::DownloadBlobResponse, Status>;
 
 impl Api {
     /// The actor of a change of blobs, or of a lookup of an image. An agent needs a build in the namespace, a job
-    /// whose result may be a blob, or a container that is being committed.
+    /// whose result may be a blob, a container that is being committed, or an image to index.
     pub(super) async fn builder_or_user(
         &self,
         caller: &Caller,
@@ -46,6 +40,9 @@ impl Api {
             .chain(jobs)
             .filter_map(Sandbox::holder)
             .chain(commit::in_progress(&state, own, namespace))
+            .chain(
+                state.indexing().filter(|(image, _)| image.namespace == *namespace).map(|(_, agent)| agent),
+            )
             .find(|agent| speaks_for(certificate, agent))
             .cloned();
         let denied =
@@ -110,18 +107,11 @@ impl BlobService for Api {
             )));
         }
         let parts = self.download(&state, owner, blob, wire.offset).await?;
-        // A response is not polled while its client does not read, so a task enforces the idle timeout.
-        let (sender, messages) = mpsc::channel(16);
-        let api = self.clone();
-        let task = AbortOnDropHandle::new(self.inner.tasks.spawn(async move {
-            let _permit = permit;
-            api.unless_stopped(send_all(parts, sender)).await?
-        }));
-        let end = stream::once(task).filter_map(|sent| {
-            std::future::ready(sent.unwrap_or_else(|_| Err(shutting_down())).err().map(Err))
-        });
         let first = v1::DownloadBlobResponse { size_bytes: blob.size_bytes, data: Bytes::new() };
-        Ok(Response::new(stream::iter([Ok(first)]).chain(ReceiverStream::new(messages)).chain(end).boxed()))
+        let rest = self
+            .send_in_messages(parts, permit)
+            .map_ok(|data| v1::DownloadBlobResponse { size_bytes: 0, data });
+        Ok(Response::new(stream::iter([Ok(first)]).chain(rest).boxed()))
     }
 
     async fn keep_blobs(&self, request: Request<v1::KeepBlobsRequest>) -> RpcResult<v1::KeepBlobsResponse> {
@@ -151,21 +141,4 @@ async fn next_data(inbound: Inbound) -> Result<Option<(Bytes, Inbound)>, Status>
         .await?
         .ok_or_else(|| rejected(invalid("last", "must be set in the last message")))?;
     Ok(Some((message.data, (!message.last).then_some(inbound))))
-}
-
-async fn send_all(
-    mut parts: BoxStream<'static, Result<Bytes, Status>>,
-    to: mpsc::Sender<Download>,
-) -> Result<(), Status> {
-    while let Some(mut part) = parts.try_next().await? {
-        while !part.is_empty() {
-            let message = v1::DownloadBlobResponse {
-                size_bytes: 0,
-                data: part.split_to(part.len().min(MESSAGE_BYTES)),
-            };
-            let sent = to.send_timeout(Ok(message), IDLE_TIMEOUT).await;
-            sent.map_err(|_| unavailable("the download was not read for a minute; resume it at its offset"))?;
-        }
-    }
-    Ok(())
 }

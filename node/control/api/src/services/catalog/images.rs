@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use sandkeeper_proto::v1;
 use sandkeeper_proto::v1::image_service_server::ImageService;
-use sandkeeper_statemachine::{CatalogAction, Rejection};
+use sandkeeper_statemachine::{CatalogAction, ClusterImage, Rejection};
 use tokio::time::Instant;
 use tonic::{Request, Response};
 
@@ -13,6 +13,7 @@ use crate::services::Api;
 use crate::services::call::{Call, DEFAULT_DEADLINE, DEFAULT_LONG_DEADLINE};
 use crate::services::convert::Page;
 use crate::services::convert::image::{self as convert, ImageQuery, NameChange};
+use crate::services::convert::image_index::index_state;
 use crate::services::scope::Confined;
 use crate::services::status::{RpcResult, rejected};
 
@@ -41,6 +42,10 @@ impl ImageService for Api {
         )
         .await?;
         let read = self.read(None, call.deadline).await?;
+        // The request may have ended a failure of the index.
+        let index = index_state(&read.state, &ClusterImage::new(&namespace, digest));
+        image.set_index_status(index.status);
+        image.index_failure = index.failure;
         image.create_time = read
             .state
             .find_image(&namespace, &image.name)

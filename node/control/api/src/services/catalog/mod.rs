@@ -1,4 +1,4 @@
-//! `BlobService`, `ImageService` and `BuildService`.
+//! `BlobService`, `ImageService`, `ImageIndexService` and `BuildService`.
 //!
 //! Any node streams blobs between its callers and the volume store. Only their records go through Raft.
 
@@ -7,7 +7,10 @@ mod builds;
 pub(super) mod commit;
 mod download;
 mod images;
+mod indexers;
+mod indexes;
 mod manifest;
+mod read_hints;
 mod upload;
 
 use std::time::Duration;
@@ -21,7 +24,8 @@ use sandkeeper_transport::shares::{Claim, Permit, Pool};
 use tokio::time::{Instant, sleep};
 use tonic::Status;
 
-pub(super) use self::blobs::MESSAGE_BYTES;
+pub(super) use self::download::MESSAGE_BYTES;
+pub(super) use self::read_hints::ReadHints;
 use super::Api;
 use super::call::DEFAULT_DEADLINE;
 use super::status::{Problem, rejected};
@@ -37,6 +41,8 @@ const IDLE_TIMEOUT: Duration = Duration::from_mins(1);
 /// The pools and the volume store that all transfers of a node share.
 pub(super) struct Transfers {
     downloads: Pool,
+    /// Reads of indexes and packs. Running programs wait for them, so whole downloads must not block them.
+    ranges: Pool,
     /// Uploads, and reads of manifests and logs. A fleet that fetches an image must not block them.
     others: Pool,
     store: Mutex<Option<MarkedStore>>,
@@ -52,7 +58,12 @@ impl Default for Transfers {
     fn default() -> Self {
         let pool =
             |what: &str| Pool::new(MAX_TRANSFERS, format!("blob {what} of this node"), "add control nodes");
-        Self { downloads: pool("downloads"), others: pool("uploads"), store: Mutex::default() }
+        Self {
+            downloads: pool("downloads"),
+            ranges: pool("reads"),
+            others: pool("uploads"),
+            store: Mutex::default(),
+        }
     }
 }
 

@@ -3,13 +3,14 @@
 use sandkeeper_control_wire::catalog_request;
 use sandkeeper_proto::v1;
 use sandkeeper_statemachine::{
-    Actor, BlobDigest, CallerId, CatalogAction, FoundImage, ImageContent, ImageName, Label, MAX_BLOBS,
-    Rejection, Request, State,
+    Actor, BlobDigest, CallerId, CatalogAction, ClusterImage, FoundImage, ImageContent, ImageName, Label,
+    MAX_BLOBS, Rejection, Request, State,
 };
 use sandkeeper_vocabulary::nanos::MINUTE;
 use smol_str::SmolStr;
 
 use super::durations::nanos_or;
+use super::image_index::index_state;
 use super::paging::{Page, PageSizes, Paging};
 use super::{Fields, Retention};
 
@@ -133,7 +134,10 @@ impl NameChange {
 
 /// Encodes an image without a name.
 pub(crate) fn content(state: &State, namespace: &Label, content: &ImageContent) -> v1::Image {
+    let index = index_state(state, &ClusterImage::new(namespace, content.digest));
     v1::Image {
+        index_status: index.status.into(),
+        index_failure: index.failure,
         namespace: namespace.to_string(),
         name: String::new(),
         digest: content.digest.to_string(),

@@ -17,6 +17,7 @@ pub(crate) mod exec;
 mod fields;
 pub mod fleet;
 pub(crate) mod image;
+pub(crate) mod image_index;
 pub(crate) mod issuer;
 pub(crate) mod job;
 pub(crate) mod namespace;

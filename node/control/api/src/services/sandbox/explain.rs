@@ -1,13 +1,17 @@
 //! `ExplainSandbox`: explains a sandbox's state. The leader provides the explanation. The history provides
 //! when that state began, and what happened to a removed sandbox.
 
+use std::time::Duration;
+
 use sandkeeper_proto::v1::{self, EventType};
-use sandkeeper_statemachine::{Command, Explanation, Outcome, Phase, SandboxRef};
+use sandkeeper_statemachine::{Command, Explanation, Outcome, Phase, Sandbox, SandboxRef, State};
+use tokio::time::timeout;
 use tonic::{Code, Status};
 
 use super::wait::terminating_sandbox;
 use crate::services::call::Call;
 use crate::services::convert::event::Filter;
+use crate::services::convert::image_index::describe;
 use crate::services::convert::sandbox::target::only_sandbox_ref;
 use crate::services::convert::sandbox::{self as convert, never_seen};
 use crate::services::status::{fault, history as history_status, rejected};
@@ -15,6 +19,8 @@ use crate::services::{Api, Read};
 
 /// How many of the newest events are searched. A crash-looping sandbox adds several per failure.
 const MAX_EVENTS: usize = 64;
+/// An explanation must not wait long for an agent, whose silence may be what it explains.
+const STATS_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Api {
     pub(in crate::services) async fn explain(
@@ -57,6 +63,7 @@ impl Api {
     ) -> Result<v1::ExplainSandboxResponse, Status> {
         let Explanation { sandbox, mut summary, agents, queue_position, pool_agents, advice } = explained;
         summary.extend(self.awaited_transfers(&read.state, &sandbox));
+        summary.extend(Box::pin(self.image_loading(&read.state, &sandbox, call)).await);
         let namespace = Some(sandbox.spec.name.namespace.clone());
         let filter = Filter { sandbox: Some(sandbox.id.clone()), namespace, ..Filter::default() };
         // The events only provide the start time, which is optional.
@@ -87,6 +94,21 @@ impl Api {
             queue_position: queue_position.unwrap_or(0),
             advice,
         })
+    }
+
+    /// How much of its cluster image the agent of a running sandbox has. `None`: it has no such image, or that is unknown.
+    async fn image_loading(&self, state: &State, sandbox: &Sandbox, call: &Call) -> Option<String> {
+        let image = sandbox.spec.template.root_image().filter(|_| sandbox.status.phase == Phase::Running)?;
+        // Only agents with the runtime `oci` keep layers.
+        if !state.agent_keeps_layers(sandbox) {
+            let whole_reason = "its agent's runtime or release cannot load images on demand".to_owned();
+            let stats = v1::ImageStats { whole_reason, ..v1::ImageStats::default() };
+            return state.image_index(image).map(|_| describe(&stats));
+        }
+        let id = v1::SandboxRef { sandbox_id: sandbox.id.to_string(), ..v1::SandboxRef::default() };
+        let task = v1::exec_task::Task::Stats(v1::StatsTask::default());
+        let result = timeout(STATS_TIMEOUT, self.run_task(call, Some(id), task)).await.ok()?.ok()?;
+        result.stats?.image.as_deref().map(describe)
     }
 
     /// Explains a removed sandbox from the history. Returns `None` if the history does not know it.

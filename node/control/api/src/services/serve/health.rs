@@ -29,7 +29,7 @@ pub const PUBLIC_SERVICES: [&str; 13] = [
     "sandkeeper.v1.SshKeyService",
 ];
 /// The public services that were added later.
-const LATER_SERVICES: [&str; 13] = [
+const LATER_SERVICES: [&str; 14] = [
     "sandkeeper.v1.BlobService",
     "sandkeeper.v1.ImageService",
     "sandkeeper.v1.BuildService",
@@ -43,6 +43,7 @@ const LATER_SERVICES: [&str; 13] = [
     "sandkeeper.v1.LoginService",
     "sandkeeper.v1.IssuerService",
     "sandkeeper.v1.OwnerService",
+    "sandkeeper.v1.ImageIndexService",
 ];
 
 /// The peer protocol, which reflection omits.

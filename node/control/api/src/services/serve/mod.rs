@@ -28,6 +28,7 @@ use sandkeeper_proto::v1::cluster_service_server::ClusterServiceServer;
 use sandkeeper_proto::v1::egress_service_server::EgressServiceServer;
 use sandkeeper_proto::v1::file_service_server::FileServiceServer;
 use sandkeeper_proto::v1::fleet_service_server::FleetServiceServer;
+use sandkeeper_proto::v1::image_index_service_server::ImageIndexServiceServer;
 use sandkeeper_proto::v1::image_service_server::ImageServiceServer;
 use sandkeeper_proto::v1::issuer_service_server::IssuerServiceServer;
 use sandkeeper_proto::v1::job_service_server::JobServiceServer;
@@ -114,6 +115,7 @@ pub async fn serve_with_runtime<A: AgentService>(
     tasks.spawn(fatal.essential("the record of token uses", api.clone().record_uses()));
     tasks.spawn(fatal.essential("the job runner", api.clone().run_jobs()));
     tasks.spawn(fatal.essential("the copies of layers", api.clone().copy_layers()));
+    tasks.spawn(fatal.essential("the indexing of images", api.clone().assign_indexing()));
     let reflection = || {
         Builder::configure()
             .register_file_descriptor_set(public_descriptors())
@@ -168,6 +170,7 @@ pub async fn serve_with_runtime<A: AgentService>(
         .add_service(JobServiceServer::new(api.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES))
         .add_service(BuildServiceServer::new(api.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES))
         .add_service(ImageServiceServer::new(api.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES))
+        .add_service(ImageIndexServiceServer::new(api.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES))
         .add_service(BlobServiceServer::new(api.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES))
         .add_service(StoreRelayServiceServer::new(api.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES))
         .add_service(VolumeServiceServer::new(api.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES))

@@ -25,6 +25,7 @@ impl Layout {
         program.set("bootstrap_expect", self.nodes.len());
         program.set("secrets_key_file", self.security.secrets_key().display());
         program.set("volume_store", &self.store);
+        program.set("index_agents", "*");
         self.args.volumes.configure_server(&mut program);
         self.with_common_settings(program)
     }

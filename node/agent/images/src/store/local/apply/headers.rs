@@ -11,22 +11,22 @@ const BLOCK_BYTES: usize = 512;
 const MAX_HEADER_BYTES: usize = 1 << 20;
 
 /// The bytes since the end of the previous entry. `None`: an entry's content is being read.
-pub(super) struct Headers(RefCell<Option<Vec<u8>>>);
+pub(in crate::store::local) struct Headers(RefCell<Option<Vec<u8>>>);
 
 /// The keys and values of an entry's PAX header.
-pub(super) type Extensions = Vec<(String, Vec<u8>)>;
+pub(in crate::store::local) type Extensions = Vec<(String, Vec<u8>)>;
 
 impl Headers {
-    pub(super) fn new() -> Self {
+    pub(in crate::store::local) fn new() -> Self {
         Self(RefCell::new(Some(Vec::new())))
     }
 
-    pub(super) fn watch<'a>(&'a self, inner: &'a mut dyn Read) -> impl Read + 'a {
+    pub(in crate::store::local) fn watch<'a>(&'a self, inner: &'a mut dyn Read) -> impl Read + 'a {
         Watched { inner, headers: self, in_block: 0 }
     }
 
     /// Calls `read`, which must consume the entry whose headers have just passed.
-    pub(super) fn during_entry<T>(&self, read: impl FnOnce(&Extensions) -> T) -> T {
+    pub(in crate::store::local) fn during_entry<T>(&self, read: impl FnOnce(&Extensions) -> T) -> T {
         let result = read(&self.0.take().and_then(|bytes| extensions(&bytes)).unwrap_or_default());
         self.0.replace(Some(Vec::new()));
         result

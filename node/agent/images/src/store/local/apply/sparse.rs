@@ -21,7 +21,7 @@ fn values<'a>(extensions: &'a Extensions, names: &[&str]) -> Vec<&'a [u8]> {
 }
 
 /// The path of a sparse file, whose entry has another one.
-pub(super) fn name(extensions: &Extensions) -> Option<&Path> {
+pub(in crate::store::local) fn name(extensions: &Extensions) -> Option<&Path> {
     values(extensions, &["name"]).pop().map(|name| Path::new(OsStr::from_bytes(name)))
 }
 
@@ -34,11 +34,14 @@ fn number(text: &[u8]) -> io::Result<u64> {
 }
 
 /// The parts of a file that have data, in reverse order. An empty part marks the end of the file.
-pub(super) struct Map(Vec<Range<u64>>);
+pub(in crate::store::local) struct Map(Vec<Range<u64>>);
 
 impl Map {
     /// `None`: the entry is not sparse.
-    pub(super) fn read(extensions: &Extensions, data: &mut dyn Read) -> io::Result<Option<Self>> {
+    pub(in crate::store::local) fn read(
+        extensions: &Extensions,
+        data: &mut dyn Read,
+    ) -> io::Result<Option<Self>> {
         let Some(size) = values(extensions, &["size", "realsize"]).pop().map(number).transpose()? else {
             return Ok(None);
         };
@@ -65,12 +68,12 @@ impl Map {
     }
 
     /// The parts in the order of the file.
-    pub(super) fn parts(self) -> impl Iterator<Item = Range<u64>> {
+    pub(in crate::store::local) fn parts(self) -> impl Iterator<Item = Range<u64>> {
         self.0.into_iter().rev()
     }
 
     /// The whole file, with zeros for its holes.
-    pub(super) fn expand(self, data: &mut dyn Read) -> impl Read {
+    pub(in crate::store::local) fn expand(self, data: &mut dyn Read) -> impl Read {
         Expanded { parts: self.0, data, position: 0 }
     }
 }

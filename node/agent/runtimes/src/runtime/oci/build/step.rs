@@ -172,8 +172,14 @@ impl<'a> Step<'a> {
         settings.set_user(Some(user.to_owned()));
         image.config.set_config(Some(settings));
         let as_docker = AsDocker::new(&self.shim.sandbox);
-        let inputs =
-            Inputs { image: Arc::new(image), disk: None, machine: None, binds: Vec::new(), as_docker };
+        let inputs = Inputs {
+            image: Arc::new(image),
+            disk: None,
+            machine: None,
+            binds: Vec::new(),
+            as_docker,
+            whole_reason: None,
+        };
         let config = self.containers.config_json(&self.shim.sandbox, &inputs, &container, &self.shim.groups);
         let mut config =
             self.runtime.block_on(config).map_err(|error| io::Error::other(CreateError::from(error)))?;

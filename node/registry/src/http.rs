@@ -5,13 +5,13 @@ use std::time::Duration;
 use reqwest::header::{AUTHORIZATION, LOCATION};
 use reqwest::redirect::Policy;
 use reqwest::{Client, Request, Response};
-use sandkeeper_agent_base::causes::with_causes;
 use sandkeeper_async::blocking;
+use sandkeeper_system::causes::with_causes;
 use sandkeeper_transport::tls::self_signed_servers;
 use tokio::sync::OnceCell;
 use url::{Host, Url};
 
-use super::error::RegistryError;
+use crate::error::RegistryError;
 
 /// The timeouts for connecting and for each read.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -28,14 +28,14 @@ const PROXY_HINT: &str = ". If this host uses a proxy, set HTTPS_PROXY in the ag
 
 /// The connections of one pull.
 #[derive(Default)]
-pub(super) struct Http {
+pub(crate) struct Http {
     loopback: OnceCell<Client>,
     remote: OnceCell<Client>,
 }
 
 impl Http {
     /// Sends a request and follows its redirects. Credentials do not follow to another scheme, host or port.
-    pub(super) async fn send(&self, mut request: Request) -> Result<Response, RegistryError> {
+    pub(crate) async fn send(&self, mut request: Request) -> Result<Response, RegistryError> {
         let first = authority(request.url());
         for _ in 0..=MAX_REDIRECTS {
             let url = request.url().clone();
@@ -68,7 +68,8 @@ impl Http {
 }
 
 fn new_client(loopback: bool) -> Result<Client, RegistryError> {
-    let builder = sandkeeper_agent_base::http_client::builder()
+    let builder = Client::builder()
+        .user_agent(format!("sandkeeper/{}", sandkeeper_proto::PRODUCT_VERSION))
         .connect_timeout(CONNECT_TIMEOUT)
         .read_timeout(READ_TIMEOUT)
         .redirect(Policy::none());
@@ -120,12 +121,12 @@ fn unreachable(url: &Url, error: reqwest::Error) -> RegistryError {
 }
 
 /// `host` or `host:port`.
-pub(super) fn authority(url: &Url) -> String {
+pub(crate) fn authority(url: &Url) -> String {
     url[url::Position::BeforeHost..url::Position::AfterPort].to_owned()
 }
 
 /// Whether `url` is on this host.
-pub(super) fn is_loopback(url: &Url) -> bool {
+pub(crate) fn is_loopback(url: &Url) -> bool {
     match url.host() {
         Some(Host::Domain(name)) => name == "localhost",
         Some(Host::Ipv4(address)) => address.is_loopback(),
@@ -135,13 +136,13 @@ pub(super) fn is_loopback(url: &Url) -> bool {
 }
 
 /// The error for a body that broke off.
-pub(super) fn interrupted(host: &str, error: reqwest::Error) -> RegistryError {
+pub(crate) fn interrupted(host: &str, error: reqwest::Error) -> RegistryError {
     let why = with_causes(&error.without_url());
     RegistryError::Transient(format!("the download from {host} was interrupted: {why}"))
 }
 
 /// Reads a body. `None`: it has more than `limit` bytes.
-pub(super) async fn body(response: &mut Response, limit: usize) -> Result<Option<Vec<u8>>, RegistryError> {
+pub(crate) async fn body(response: &mut Response, limit: usize) -> Result<Option<Vec<u8>>, RegistryError> {
     let host = authority(response.url());
     let mut body = Vec::new();
     while let Some(chunk) = response.chunk().await.map_err(|error| interrupted(&host, error))? {
@@ -154,7 +155,7 @@ pub(super) async fn body(response: &mut Response, limit: usize) -> Result<Option
 }
 
 /// The status of a failed request and the start of its body, on one line.
-pub(super) async fn describe(response: &mut Response) -> String {
+pub(crate) async fn describe(response: &mut Response) -> String {
     let body = body(response, MAX_ERROR_BODY).await.ok().flatten().unwrap_or_default();
     let text = String::from_utf8_lossy(&body);
     // The signature in a download's URL may be quoted, as S3 does in the details after its message.
@@ -165,7 +166,7 @@ pub(super) async fn describe(response: &mut Response) -> String {
 }
 
 /// Whether the same request may succeed later.
-pub(super) fn is_transient(response: &Response) -> bool {
+pub(crate) fn is_transient(response: &Response) -> bool {
     matches!(response.status().as_u16(), 408 | 429 | 500..)
 }
 

@@ -9,12 +9,12 @@ use sandkeeper_image_format::credentials::{self, Login};
 use tokio::sync::Mutex;
 use url::Url;
 
-use super::auth::Challenge;
-use super::error::RegistryError;
-use super::http::{self, Http};
+use crate::auth::Challenge;
+use crate::error::RegistryError;
+use crate::http::{self, Http};
 
 /// The connection settings and authorization for one repository.
-pub(super) struct Session {
+pub(crate) struct Session {
     http: Http,
     /// The host as image names and Docker's config have it.
     host: String,
@@ -25,7 +25,7 @@ pub(super) struct Session {
     scheme: OnceLock<&'static str>,
     credentials: Option<PathBuf>,
     /// Used instead of `credentials`.
-    pub(super) login: Option<Login>,
+    pub(crate) login: Option<Login>,
     /// Held while a token is fetched, so that concurrent requests share it.
     grant: Mutex<Grant>,
 }
@@ -55,7 +55,7 @@ impl Grant {
 
 impl Session {
     /// Without a `scheme`, only a loopback host may use plain HTTP.
-    pub(super) fn new(
+    pub(crate) fn new(
         host: &str,
         api_host: &str,
         scheme: Option<&'static str>,
@@ -78,12 +78,12 @@ impl Session {
         }
     }
 
-    pub(super) fn host(&self) -> &str {
+    pub(crate) fn host(&self) -> &str {
         &self.host
     }
 
     /// The error for a request that was denied. `reason` has the status and the start of the response's body.
-    pub(super) async fn denied(&self, response: &Response, reason: &str) -> RegistryError {
+    pub(crate) async fn denied(&self, response: &Response, reason: &str) -> RegistryError {
         let host = &self.host;
         if !self.is_own(response) {
             return RegistryError::Unauthorized(format!(
@@ -101,7 +101,7 @@ impl Session {
 
     /// Requests a path below the repository. If the registry demands authorization or rejects the current one, the request
     /// is repeated once with a new one.
-    pub(super) async fn request(
+    pub(crate) async fn request(
         &self,
         method: Method,
         path: &str,
@@ -221,7 +221,7 @@ impl Session {
         plain
     }
 
-    pub(super) fn url(&self, scheme: &str, path: &str) -> Result<Url, RegistryError> {
+    pub(crate) fn url(&self, scheme: &str, path: &str) -> Result<Url, RegistryError> {
         let url = format!("{scheme}://{}/v2/{path}", self.api_host).parse();
         url.map_err(|error| RegistryError::Permanent(format!("{} is not a valid host: {error}", self.host)))
     }

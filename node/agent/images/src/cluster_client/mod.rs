@@ -1,6 +1,9 @@
 //! Calls the blob and image services of the control nodes. A failed call is repeated on the next node.
 //!
-//! Each call has its own connection, so that a transfer delays neither heartbeats nor other transfers.
+//! Each call has its own connection, so that a transfer delays neither heartbeats nor other transfers. Only the many small
+//! calls of [`index`] share one.
+
+pub(crate) mod index;
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -123,12 +126,21 @@ impl ClusterClient {
         &self,
         attempt: impl Fn(Channel) -> BoxFuture<'a, Result<T, Status>>,
     ) -> Result<T, Status> {
+        self.call_through(|turn| self.connect(turn, KEEPALIVE), attempt).await
+    }
+
+    /// `connect` returns a channel for a turn.
+    async fn call_through<'a, T>(
+        &self,
+        connect: impl Fn(usize) -> Result<Channel, Status>,
+        attempt: impl Fn(Channel) -> BoxFuture<'a, Result<T, Status>>,
+    ) -> Result<T, Status> {
         let mut backoff = Backoff::new(FIRST_PAUSE, LONGEST_PAUSE);
         let mut failed_for = Duration::ZERO;
         loop {
             let turn = self.turn.load(Ordering::Relaxed);
             let began = Instant::now();
-            let status = match attempt(self.connect(turn, KEEPALIVE)?).await {
+            let status = match attempt(connect(turn)?).await {
                 Err(status) if is_transient(&status) => status,
                 result => return result,
             };
@@ -162,7 +174,7 @@ impl ClusterClient {
 }
 
 /// A broken connection appears under several codes.
-fn is_transient(status: &Status) -> bool {
+pub(crate) fn is_transient(status: &Status) -> bool {
     match status.code() {
         Code::Unavailable
         | Code::DeadlineExceeded

@@ -8,22 +8,22 @@ use sandkeeper_image_format::credentials::Login;
 use serde::Deserialize;
 use url::{Url, form_urlencoded};
 
-use super::error::RegistryError;
-use super::http::{self, Http};
+use crate::error::RegistryError;
+use crate::http::{self, Http};
 
 /// The largest response of a token service, in bytes.
 const MAX_TOKEN_RESPONSE: usize = 1024 * 1024;
 
 /// How a registry wants its clients to authenticate.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Challenge {
+pub(crate) enum Challenge {
     Basic,
     Bearer(TokenService),
 }
 
 /// Where to get a token, and for what.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct TokenService {
+pub(crate) struct TokenService {
     realm: Url,
     service: Option<String>,
     /// Scopes, separated by spaces.
@@ -38,7 +38,7 @@ struct TokenResponse {
 
 impl Challenge {
     /// The challenge of a response. Bearer is preferred, and every other scheme is treated as Basic.
-    pub(super) fn from_headers(headers: &HeaderMap) -> Option<Self> {
+    pub(crate) fn from_headers(headers: &HeaderMap) -> Option<Self> {
         let values = headers.get_all(WWW_AUTHENTICATE).iter().filter_map(|value| value.to_str().ok());
         let bearer = values
             .flat_map(|value| ChallengeParser::new(value).map_while(Result::ok))
@@ -59,7 +59,7 @@ impl Challenge {
     }
 
     /// The `Authorization` header for pulls from `repository`. `None`: `login` cannot meet the challenge.
-    pub(super) async fn respond(
+    pub(crate) async fn respond(
         &self,
         http: &Http,
         host: &str,

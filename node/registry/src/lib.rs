@@ -1,13 +1,19 @@
-//! A client for the pull side of the OCI distribution API.
+//! A client for the pull side of the OCI distribution API. Agents and `image pull` share it.
+//!
+//! Internal to Sandkeeper: any release may change it. Programs use `sandkeeper-agent`.
 //!
 //! Architecture invariant: a host's credentials go only to that host and to the token service that it names.
+
+#![allow(
+    missing_docs,
+    clippy::missing_panics_doc,
+    reason = "only sibling crates use what is not re-exported"
+)]
 
 mod auth;
 mod config;
 mod error;
 mod http;
-#[cfg(test)]
-pub(super) mod mock;
 mod retries;
 mod session;
 #[cfg(test)]
@@ -17,7 +23,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 pub use config::{InvalidMirror, Mirror, RegistryConfig};
-pub(super) use error::RegistryError;
+pub use error::RegistryError;
 use futures::stream::BoxStream;
 use futures::{StreamExt, TryStreamExt};
 use oci_spec::image::Digest;
@@ -25,18 +31,17 @@ use reqwest::header::{ACCEPT, HeaderMap, HeaderValue, RANGE};
 use reqwest::{Method, Response, StatusCode};
 use sandkeeper_image_format::credentials::Login;
 use sandkeeper_image_format::manifest::{self, ACCEPTED, MAX_DOCUMENT_BYTES};
-use sandkeeper_image_format::name::canonical_host;
+use sandkeeper_image_format::name::{ImageName, canonical_host};
 use sandkeeper_proto::v1;
 
-pub(super) use self::retries::Retries;
+pub use self::retries::Retries;
 use self::session::Session;
-use super::ImageName;
 
 /// Where Docker itself pulls from Docker Hub, and so the host that firewalls admit.
 const DOCKER_HUB_API: &str = "registry-1.docker.io";
 
 /// One source of one image: its registry, or a mirror of it.
-pub(super) struct Registry {
+pub struct Registry {
     session: Session,
     name: ImageName,
     is_mirror: bool,
@@ -44,21 +49,21 @@ pub(super) struct Registry {
 
 /// An index or a manifest that matches its digest, and is not parsed yet.
 #[derive(Debug)]
-pub(super) struct RawDocument {
-    pub(super) bytes: Vec<u8>,
-    pub(super) digest: String,
+pub struct RawDocument {
+    pub bytes: Vec<u8>,
+    pub digest: String,
 }
 
 /// The chunks of a blob.
-pub(super) struct BlobChunks {
+pub struct BlobChunks {
     /// The stream starts at the requested offset. Otherwise it starts at 0.
-    pub(super) starts_at_offset: bool,
-    pub(super) stream: BoxStream<'static, Result<Bytes, RegistryError>>,
+    pub starts_at_offset: bool,
+    pub stream: BoxStream<'static, Result<Bytes, RegistryError>>,
 }
 
 impl Registry {
     /// The registry that `name` names.
-    pub(super) fn origin(name: &ImageName, config: &RegistryConfig) -> Self {
+    pub fn origin(name: &ImageName, config: &RegistryConfig) -> Self {
         let is_hub = canonical_host(name.registry()) == "docker.io";
         let host = name.registry();
         let api_host = if is_hub { DOCKER_HUB_API } else { host };
@@ -69,7 +74,7 @@ impl Registry {
     }
 
     /// The registry of `name`, with a tenant's login instead of the agent's. `None`: `logins` has none for it.
-    pub(super) fn with_login(
+    pub fn with_login(
         name: &ImageName,
         config: &RegistryConfig,
         logins: &BTreeMap<String, v1::RegistryLogin>,
@@ -82,7 +87,7 @@ impl Registry {
     }
 
     /// The mirrors of the registry of `name`, in order.
-    pub(super) fn mirrors(name: &ImageName, config: &RegistryConfig) -> Vec<Self> {
+    pub fn mirrors(name: &ImageName, config: &RegistryConfig) -> Vec<Self> {
         let origin = canonical_host(name.registry());
         let source = |mirror: &Mirror| {
             let scheme = mirror.scheme.or_else(|| plain_http(config, &mirror.host));
@@ -95,17 +100,17 @@ impl Registry {
     }
 
     /// `host` or `host:port`.
-    pub(super) fn host(&self) -> &str {
+    pub fn host(&self) -> &str {
         self.session.host()
     }
 
     /// The retries for one request.
-    pub(super) fn retries(&self) -> Retries {
+    pub fn retries(&self) -> Retries {
         Retries::new(self.is_mirror)
     }
 
     /// Downloads the index or manifest with `digest`, or else the image's own, with retries.
-    pub(super) async fn document(&self, digest: Option<&str>) -> Result<RawDocument, RegistryError> {
+    pub async fn document(&self, digest: Option<&str>) -> Result<RawDocument, RegistryError> {
         let mut retries = self.retries();
         loop {
             match self.try_document(digest.or(self.name.digest())).await {
@@ -116,7 +121,7 @@ impl Registry {
     }
 
     /// The digest that the image's name has now, with retries. It asks with HEAD, which Docker Hub does not count as a pull.
-    pub(super) async fn digest(&self) -> Result<String, RegistryError> {
+    pub async fn digest(&self) -> Result<String, RegistryError> {
         let mut retries = self.retries();
         loop {
             match self.try_digest().await {
@@ -168,7 +173,7 @@ impl Registry {
     }
 
     /// Streams a blob, from `offset` if the registry supports that. The content is not verified.
-    pub(super) async fn blob(&self, digest: &str, offset: u64) -> Result<BlobChunks, RegistryError> {
+    pub async fn blob(&self, digest: &str, offset: u64) -> Result<BlobChunks, RegistryError> {
         let range = HeaderValue::try_from(format!("bytes={offset}-")).ok().filter(|_| offset > 0);
         let headers = range.into_iter().map(|range| (RANGE, range)).collect();
         let response = self.get(&format!("blobs/{digest}"), &headers).await?;

@@ -1,4 +1,5 @@
 //! A scripted HTTP server on loopback, for tests.
+#![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 use std::collections::HashMap;
 use std::fmt::Write as _;
@@ -16,11 +17,12 @@ use tokio_util::task::AbortOnDropHandle;
 
 /// A request that the server received.
 #[derive(Clone, Debug)]
-pub(crate) struct Seen {
+pub struct Seen {
     /// How many requests came before it.
     pub number: usize,
     /// The method and the target, such as `GET /v2/`.
     pub line: String,
+    /// Its body.
     pub body: String,
     headers: HashMap<String, String>,
 }
@@ -33,16 +35,18 @@ impl Seen {
 }
 
 /// A response.
-pub(crate) struct Reply {
+pub struct Reply {
     head: String,
     body: Vec<u8>,
 }
 
 impl Reply {
+    /// A response without further headers.
     pub fn new(status: u16, body: impl Into<Vec<u8>>) -> Self {
         Self { head: format!("HTTP/1.1 {status} Mock\r\nconnection: close\r\n"), body: body.into() }
     }
 
+    /// Adds a header.
     pub fn with(mut self, name: &str, value: &str) -> Self {
         write!(self.head, "{name}: {value}\r\n").unwrap();
         self
@@ -50,7 +54,7 @@ impl Reply {
 }
 
 /// The server. It stops when it is dropped.
-pub(crate) struct Mock {
+pub struct Mock {
     /// `127.0.0.1:port`.
     pub host: String,
     seen: Arc<Mutex<Vec<Seen>>>,
@@ -58,6 +62,7 @@ pub(crate) struct Mock {
 }
 
 impl Mock {
+    /// Starts a server that replies as `script` says.
     pub async fn start(script: impl Fn(&Seen) -> Reply + Send + Sync + 'static) -> Self {
         Self::start_with(None, script).await
     }

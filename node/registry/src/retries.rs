@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use backon::{BackoffBuilder, ExponentialBackoff, ExponentialBuilder};
 
-use super::error::RegistryError;
+use crate::error::RegistryError;
 
 /// The most consecutive attempts without progress. With backoff, a registry that refuses connections gets about ten
 /// seconds.
@@ -23,7 +23,7 @@ const MAX_RATE_LIMITED: usize = 3;
 const RATE_LIMIT_PAUSE: Duration = Duration::from_secs(1);
 
 /// The remaining retries of one request.
-pub(crate) struct Retries {
+pub struct Retries {
     pauses: ExponentialBackoff,
     is_mirror: bool,
     /// The number of authorization failures so far.
@@ -32,7 +32,7 @@ pub(crate) struct Retries {
 }
 
 impl Retries {
-    pub(crate) fn new(is_mirror: bool) -> Self {
+    pub fn new(is_mirror: bool) -> Self {
         let pauses = ExponentialBuilder::default()
             .with_jitter()
             .with_min_delay(FIRST_PAUSE)
@@ -42,7 +42,7 @@ impl Retries {
     }
 
     /// Waits for the next attempt, or returns `error` if it is final.
-    pub(crate) async fn wait(&mut self, error: RegistryError) -> Result<(), RegistryError> {
+    pub async fn wait(&mut self, error: RegistryError) -> Result<(), RegistryError> {
         let Some((why, pause)) = self.next(&error) else { return Err(error) };
         tracing::warn!(why, "retrying the pull in {pause:?}");
         tokio::time::sleep(pause).await;

@@ -5,25 +5,31 @@ use std::time::{Duration, SystemTime};
 use reqwest::header::{DATE, HeaderMap, RETRY_AFTER};
 
 /// Why a request to a registry failed. The texts say what to do.
-#[derive(Debug)]
-pub(crate) enum RegistryError {
+#[derive(Debug, thiserror::Error)]
+pub enum RegistryError {
     /// A retry cannot succeed.
+    #[error("{0}")]
     Permanent(String),
     /// The registry or its token service denied access.
+    #[error("{0}")]
     Unauthorized(String),
     /// A retry may succeed.
+    #[error("{0}")]
     Transient(String),
     /// A retry may succeed after the delay that the server asked for.
+    #[error("{0}")]
     Throttled(String, Duration),
     /// The registry limits this client, and has not said for how long.
+    #[error("{0}")]
     RateLimited(String),
     /// A retry from this host cannot succeed, but another host may.
+    #[error("{0}")]
     Local(String),
 }
 
 impl RegistryError {
     /// A transient error that honours the `Retry-After` of its response.
-    pub(super) fn retry_later(why: String, headers: &HeaderMap) -> Self {
+    pub(crate) fn retry_later(why: String, headers: &HeaderMap) -> Self {
         match retry_after(headers) {
             Some(delay) => Self::Throttled(why, delay),
             None => Self::Transient(why),
@@ -31,7 +37,7 @@ impl RegistryError {
     }
 
     /// Like [`Self::retry_later`], for a rate limit.
-    pub(super) fn rate_limited(why: String, headers: &HeaderMap) -> Self {
+    pub(crate) fn rate_limited(why: String, headers: &HeaderMap) -> Self {
         match retry_after(headers) {
             Some(delay) => Self::Throttled(why, delay),
             None => Self::RateLimited(why),

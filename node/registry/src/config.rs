@@ -21,13 +21,13 @@ pub struct RegistryConfig {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Mirror {
     /// The mirrored registry, as image names have it.
-    pub(super) origin: String,
+    pub(crate) origin: String,
     /// `None`: chosen as for any registry.
-    pub(super) scheme: Option<&'static str>,
+    pub(crate) scheme: Option<&'static str>,
     /// `host` or `host:port`.
-    pub(super) host: String,
+    pub(crate) host: String,
     /// What precedes the name of each repository. It is empty or ends with a slash.
-    pub(super) prefix: String,
+    pub(crate) prefix: String,
 }
 
 /// The text is not a valid [`Mirror`].

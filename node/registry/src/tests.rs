@@ -5,8 +5,8 @@ use std::time::Duration;
 use serde_json::{Value, json};
 use tempfile::NamedTempFile;
 
-use super::mock::{Mock, Reply, Seen};
 use super::*;
+use test_containerd::mock::{Mock, Reply, Seen};
 
 const MANIFEST: &str = r#"{"manifests": []}"#;
 /// `me:secret`
