@@ -24,8 +24,8 @@ pub struct External {
 enum Runner {
     /// A file in `scripts/`, and the name of its arguments if it takes any.
     Shell(&'static str, Option<&'static str>),
-    /// A file in `scripts/`, which takes the parts to measure.
-    Python(&'static str),
+    /// A file in `scripts/`, and the name of its arguments.
+    Python(&'static str, &'static str),
     /// A test in `tests/cluster`.
     ClusterTest(&'static str),
     /// A package, and one of its unit tests.
@@ -101,6 +101,15 @@ pub const EXTERNAL: &[External] = &[
         runner: Runner::Shell("images.sh", None),
     },
     External {
+        name: "images-on-demand",
+        about: "Measure first starts and disk space of large images, on demand and unpacked whole",
+        details: "The agent is behind a link of 100 Mbit/s and 20 ms. An older binary, if given, runs the agent that unpacks \
+            whole. The variables IMAGES (50) and ROUNDS (3) set the size. Needs root, crun, umoci, skopeo, docker-registry, \
+            debootstrap, OpenSSH's client, and Python with the pinned packages.\n\n\
+            Example: .ci/run --with builds cargo measure images-on-demand",
+        runner: Runner::Python("slow-networks/on_demand.py", "OLD_BINARY"),
+    },
+    External {
         name: "large-file",
         about: "Measure the transfer of a large file through the gateway, and the gateway's memory",
         details: "SANDKEEPER_TEST_UPLOAD_MIB (1024) sets the size. Needs root, loop devices, crun and \
@@ -156,7 +165,7 @@ Parts [default: all, in about 4 minutes]:
 Needs root, crun, busybox-static, iproute2, OpenSSH's client and server, and Python with the pinned packages.
 
 Example: .ci/run --with network cargo measure slow-networks fairness elections",
-        runner: Runner::Python("slow-networks/main.py"),
+        runner: Runner::Python("slow-networks/main.py", "PART"),
     },
     External {
         name: "ssh-login",
@@ -193,7 +202,7 @@ impl External {
     pub fn command(&self) -> clap::Command {
         let value_name = match self.runner {
             Runner::Shell(_, value_name) => value_name,
-            Runner::Python(_) => Some("PART"),
+            Runner::Python(_, value_name) => Some(value_name),
             Runner::Bench(..) => Some("FLAG"),
             Runner::ClusterTest(_) | Runner::UnitTest(..) => None,
         };
@@ -210,7 +219,7 @@ impl External {
             Runner::Shell(file, _) => {
                 run(with_binary(&mut Command::new(scripts.join(file)))?.args(arguments))
             }
-            Runner::Python(file) => {
+            Runner::Python(file, _) => {
                 let mut python =
                     Command::new(env::var_os("SANDKEEPER_TEST_PYTHON").unwrap_or_else(|| "python3".into()));
                 // The script shares its cluster and its network with the tests of proxies.

@@ -12,6 +12,7 @@ mod cluster_version;
 mod day_two;
 mod fixture;
 mod history;
+mod images;
 mod interfaces;
 mod lifetime;
 mod load;

@@ -2,6 +2,8 @@
 
 mod agents;
 mod commands;
+mod on_demand;
+mod pull;
 mod store;
 pub mod support;
 mod transfers;

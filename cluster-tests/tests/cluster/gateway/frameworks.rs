@@ -8,8 +8,9 @@ use std::process::Command;
 use std::time::Duration;
 
 use cluster_tests::scripts::{python, repository, run};
-use cluster_tests::{Cluster, ClusterOptions, eventually_for};
+use cluster_tests::{Cluster, ClusterOptions, eventually_for, scrape};
 use sandkeeper_client::v1;
+use test_containerd::{Archive, Containerd, Registry};
 use test_networks::alone;
 
 use super::harness::{Gateways, Scripts, offer_devices};
@@ -100,6 +101,30 @@ fn the_wheels_adapters_run_harbor_and_inspect() {
 #[ignore = "needs root, crun, nft, iproute2, jq, loop devices, debootstrap, Python with the pinned packages and the frameworks"]
 fn the_wheels_adapters_give_the_results_of_the_frameworks_docker_providers() {
     test_with_docker(16, &["../frameworks/test_as_docker.py"]);
+}
+
+#[test]
+#[ignore = "needs root, crun, containerd, docker-registry, bash-static, Python with the pinned packages and the frameworks"]
+fn harbor_and_inspect_load_pulled_images_on_demand() {
+    alone(|| async {
+        let metrics = "127.0.0.1:7700";
+        let mut options = options(1, 1);
+        options.server_flags.push("--index-agents=*".to_owned());
+        options.agent_flags.push(format!("--listen-http={metrics}"));
+        let cluster = start(options).await;
+        let gateways = Gateways::start(&cluster, 1).await;
+        let registry = Registry::anonymous();
+        let base = Archive::busybox().with_file("bin/bash", &fs::read("/bin/bash-static").unwrap());
+        let names = ["harbor", "inspect"].map(|name| {
+            let image = base.clone().with_file("root/note", name.as_bytes());
+            registry.push(&Containerd::new(), &image, &format!("{name}:1"))
+        });
+        cluster.cli(&format!("image pull --wait {}", names.join(" "))).await;
+        drop(registry);
+        let scripts = scripts(&cluster, &gateways).await.env("SANDKEEPER_TEST_PREBUILT", names.join(","));
+        scripts.pytest(&["../frameworks/test_prebuilt.py"]).await;
+        assert!(scrape(metrics).await.unwrap()["sandkeeper_agent_image_on_demand_starts_total"] >= 2.0);
+    });
 }
 
 /// Kills the leader whenever the file `request` appears, and removes the file once all nodes are back.

@@ -32,6 +32,13 @@ fn docker_and_kvm_run_in_sandboxes() {
 }
 
 #[test]
+#[ignore = "needs root, QEMU, debootstrap and OpenSSH"]
+fn images_load_on_demand_unless_the_kernel_is_too_old() {
+    test_in_guest(&["--images", "--suite", "trixie"]);
+    test_in_guest(&["--images", "--suite", "bookworm"]);
+}
+
+#[test]
 #[ignore = "needs root, loop devices, QEMU, debootstrap, OpenSSH, crun and newuidmap"]
 fn containers_are_saved_under_apparmor() {
     test_in_guest(&["--saved"]);

@@ -1,0 +1,30 @@
+"""Tasks that name prebuilt images, which the cluster has pulled. Their registry is gone."""
+
+import json
+import os
+from pathlib import Path
+
+import pytest
+from environments import harbor_rewards, write_files
+from harbor_tasks import task
+
+FOR_HARBOR, FOR_INSPECT = os.environ["SANDKEEPER_TEST_PREBUILT"].split(",")
+
+
+@pytest.fixture
+def task_base():
+    """These tasks build nothing."""
+
+
+def test_harbor(start, tmp_path):
+    files = task("[ $(cat /root/note) = harbor ]", settings=f'[environment]\ndocker_image = "{FOR_HARBOR}"')
+    write_files(tmp_path / "tasks/prebuilt", files)
+    start(*"harbor run -p tasks -a oracle -e sandkeeper.harbor:Environment --yes".split()).wait()
+    assert harbor_rewards(tmp_path) == [1]
+
+
+def test_inspect(start, tmp_path):
+    config = json.dumps({"services": {"default": {"image": FOR_INSPECT, "command": "sleep 600"}}})
+    tasks = Path(__file__).with_name("inspect_tasks.py")
+    assert start("python", tasks, "scripts", config, "1", ":cat /root/note").wait() == 0
+    assert json.loads((tmp_path / "results.json").read_text()) == [["inspect"]]
