@@ -72,7 +72,7 @@ fn only_the_assigned_agent_records_an_index_which_lasts_as_long_as_its_image() {
 fn an_assignment_lapses_with_its_lease_and_with_its_agent() {
     let mut world = with_image();
     world.must(assign(5, "a2"));
-    world.wait(2 * HOURS);
+    world.wait(2 * HOURS + 1);
     // The state's time is that of its last event.
     world.upload_blobs(&[20]);
     world.must(assign(5, "a3"));
