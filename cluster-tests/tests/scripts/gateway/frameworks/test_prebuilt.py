@@ -6,7 +6,6 @@ from pathlib import Path
 
 import pytest
 from environments import harbor_rewards, write_files
-from harbor_tasks import task
 
 FOR_HARBOR, FOR_INSPECT = os.environ["SANDKEEPER_TEST_PREBUILT"].split(",")
 
@@ -17,7 +16,13 @@ def task_base():
 
 
 def test_harbor(start, tmp_path):
-    files = task("[ $(cat /root/note) = harbor ]", settings=f'[environment]\ndocker_image = "{FOR_HARBOR}"')
+    files = {
+        "task.toml": f'version = "1.0"\n[environment]\ndocker_image = "{FOR_HARBOR}"\n',
+        "instruction.md": "Run the solution.\n",
+        "environment/README": "The image is prebuilt.\n",
+        "solution/solve.sh": "#!/bin/bash\ncp /root/note /tmp/copy\n",
+        "tests/test.sh": "#!/bin/bash\ngrep -c harbor /tmp/copy >/logs/verifier/reward.txt\n",
+    }
     write_files(tmp_path / "tasks/prebuilt", files)
     start(*"harbor run -p tasks -a oracle -e sandkeeper.harbor:Environment --yes".split()).wait()
     assert harbor_rewards(tmp_path) == [1]
