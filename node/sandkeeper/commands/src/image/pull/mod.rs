@@ -71,7 +71,7 @@ enum Platform {
 impl PullArgs {
     fn architectures(&self) -> Vec<Arch> {
         if self.platform.is_empty() {
-            // A laptop's processor says little about the cluster's.
+            // A laptop's CPU says little about the cluster's.
             return vec![if cfg!(target_os = "linux") { Arch::default() } else { Arch::Amd64 }];
         }
         let arch = |platform: &Platform| match platform {
