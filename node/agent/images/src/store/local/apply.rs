@@ -3,6 +3,7 @@
 //! Architecture invariant: layers are untrusted. The kernel resolves each entry's parent as if the directory were the
 //! root, and the last name of a path is never followed.
 
+mod directory;
 pub(super) mod headers;
 pub(super) mod sparse;
 
@@ -11,20 +12,20 @@ use std::ffi::OsStr;
 use std::fs::{self, File, Permissions};
 use std::hash::{BuildHasher as _, RandomState};
 use std::io::{self, ErrorKind, Read, Seek as _, SeekFrom};
-use std::os::fd::{AsRawFd as _, OwnedFd};
 use std::os::unix::ffi::OsStrExt as _;
-use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, lchown, symlink};
+use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, lchown};
 use std::path::{Component, Path, PathBuf};
 
 use rustix::fs::{
-    AtFlags, CWD, FileType, Mode, OFlags, ResolveFlags, Timespec, Timestamps, XattrFlags, lremovexattr,
-    lsetxattr, mknodat, openat2, utimensat,
+    AtFlags, FileType, Gid, Mode, OFlags, ResolveFlags, Timespec, Uid, XattrFlags, chmodat, chownat,
+    lremovexattr, lsetxattr, mkdirat, mknodat, openat, openat2, symlinkat,
 };
 use rustix::io::Errno;
 use sandkeeper_agent_base::userns::IdMap;
 use sandkeeper_builder::exact::{self, ATTRIBUTE, Content, MARK, MAX_HOLE_BYTES};
 use tar::{Entry, EntryType};
 
+use self::directory::{Directory, Place, Visit};
 use self::headers::{Extensions, Headers};
 use super::if_exists;
 
@@ -38,6 +39,7 @@ const MAX_LINKS: u32 = 40;
 const ENTRY_BYTES: u64 = 4_096;
 /// The bytes between two checks of the disk.
 const STEP_BYTES: u64 = 4 << 20;
+const BUFFER_BYTES: usize = 128 << 10;
 
 /// What a layer may use.
 pub(crate) struct Limits<'a> {
@@ -103,6 +105,8 @@ pub(super) fn apply_index(
         created: HashSet::new(),
         devices: HashSet::new(),
         hasher: RandomState::new(),
+        visit: None,
+        buffer: vec![0; BUFFER_BYTES],
     };
     let mut archive = tar::Archive::new(headers.watch(tar));
     for entry in archive.entries().map_err(unnamed)? {
@@ -124,18 +128,10 @@ pub(super) fn apply_index(
         })?;
     }
     drop(archive);
+    layer.leave().map_err(unnamed)?;
     // The digest covers the padding after the last entry.
     layer.copy(tar, &mut io::sink()).map_err(unnamed)?;
     Ok(layer.bytes)
-}
-
-/// An open directory below the root.
-struct Directory(OwnedFd);
-
-impl Directory {
-    fn path(&self) -> PathBuf {
-        format!("/proc/self/fd/{}", self.0.as_raw_fd()).into()
-    }
 }
 
 struct Applier<'a> {
@@ -152,6 +148,9 @@ struct Applier<'a> {
     /// Hashes of the paths of the devices that were left out.
     devices: HashSet<u64>,
     hasher: RandomState,
+    /// The directory of the previous entry, unless that entry may have changed where its path leads.
+    visit: Option<Visit>,
+    buffer: Vec<u8>,
 }
 
 impl Applier<'_> {
@@ -165,15 +164,16 @@ impl Applier<'_> {
         let Some((parent, name)) = path.parent().zip(path.file_name()) else {
             // Only a commit changes the root directory.
             if self.is_exact(extensions) && entry.header().entry_type().is_dir() {
-                return self.set_attributes(&self.open(path)?.path().join("."), entry.header(), extensions);
+                self.leave()?;
+                return self.set_attributes(self.open(path)?.itself(), entry.header(), extensions);
             }
             return Ok(());
         };
         if entry.header().entry_type() == EntryType::XGlobalHeader {
             return Ok(());
         }
-        let directory = self.create_directories(parent)?;
-        let before = fs::metadata(directory.path())?;
+        let visit = self.enter(parent)?;
+        let mut has_removed = true;
         match name.as_bytes().strip_prefix(WHITEOUT).filter(|_| self.limits.content != Content::Nested) {
             Some(_) if self.limits.content == Content::Files => {
                 return Err(io::Error::other("an image cannot contain a name that starts with `.wh.`"));
@@ -191,40 +191,59 @@ impl Applier<'_> {
                 if matches!(entry.header().entry_type(), EntryType::Char | EntryType::Block) {
                     self.devices.insert(self.hasher.hash_one(path));
                 }
-                self.create(&directory.path().join(name), entry, extensions)?;
+                let place = visit.directory.at(name);
+                let kind = kind_of(entry);
+                let old = if_exists(place.stat())?.map(|old| FileType::from_raw_mode(old.st_mode));
+                let is_merged = kind.is_dir() && old == Some(FileType::Directory);
+                has_removed = old.is_some() && !is_merged;
+                if has_removed {
+                    remove(&place.path())?;
+                }
+                if is_merged {
+                    self.set_attributes(place, entry.header(), extensions)?;
+                } else {
+                    self.create(place, kind, entry, extensions)?;
+                }
             }
         }
-        // Adding or removing an entry must not change the time of its directory.
-        set_time(
-            &directory.path().join("."),
-            Timespec { tv_sec: before.mtime(), tv_nsec: before.mtime_nsec() },
-        )
+        self.visit = Some(visit);
+        if has_removed { self.leave() } else { Ok(()) }
     }
 
-    /// Replaces whatever is at `target` with the entry. Two directories are merged.
+    /// Opens the directory of an entry. Most entries have that of the previous one, and its lookup costs more than a file.
+    fn enter(&mut self, path: &Path) -> io::Result<Visit> {
+        if let Some(visit) = self.visit.take_if(|visit| visit.path == path) {
+            return Ok(visit);
+        }
+        self.leave()?;
+        Visit::begin(path, self.create_directories(path)?)
+    }
+
+    fn leave(&mut self) -> io::Result<()> {
+        self.visit.take().map_or(Ok(()), Visit::end)
+    }
+
+    /// Creates the entry at a place that is free.
     fn create(
         &mut self,
-        target: &Path,
+        place: Place<'_>,
+        kind: EntryType,
         entry: &mut Entry<'_, impl Read>,
         extensions: &Extensions,
     ) -> io::Result<()> {
-        let kind = match entry.header().entry_type() {
-            // Old archives mark a directory only by its name.
-            EntryType::Regular if entry.path_bytes().ends_with(b"/") => EntryType::Directory,
-            kind => kind,
-        };
+        let Place { directory, name } = place;
         let link = entry.link_name()?.unwrap_or_default().into_owned();
-        if kind.is_dir() && fs::symlink_metadata(target).is_ok_and(|old| old.is_dir()) {
-            return self.set_attributes(target, entry.header(), extensions);
-        }
-        remove(target)?;
+        let create_file = || {
+            let flags = OFlags::CREATE | OFlags::EXCL | OFlags::WRONLY | OFlags::CLOEXEC;
+            openat(directory, name, flags, Mode::from(0o644)).map(File::from)
+        };
         match kind {
-            EntryType::Directory => fs::create_dir(target)?,
+            EntryType::Directory => mkdirat(directory, name, Mode::from(0o755))?,
             EntryType::Regular | EntryType::Continuous | EntryType::GNUSparse => {
                 if entry.size() > self.limits.bytes {
                     return self.charge(entry.size());
                 }
-                let mut file = File::create_new(target)?;
+                let mut file = create_file()?;
                 match sparse::Map::read(extensions, entry)? {
                     Some(map) if self.is_exact(extensions) => self.copy_parts(map, entry, &mut file)?,
                     Some(map) => self.copy(&mut map.expand(entry), &mut file)?,
@@ -235,20 +254,20 @@ impl Applier<'_> {
             _ if let Some(on_file) = self.on_file.filter(|_| kind.as_byte() == PLACEHOLDER) => {
                 let number =
                     link.to_str().and_then(|number| number.parse().ok()).ok_or(ErrorKind::InvalidData)?;
-                on_file(&File::create_new(target)?, Some(number))?;
+                on_file(&create_file()?, Some(number))?;
             }
-            EntryType::Symlink => symlink(link, target)?,
-            EntryType::Link => return self.hard_link(&clean(&link), target, extensions),
-            EntryType::Fifo => nix::unistd::mkfifo(target, nix::sys::stat::Mode::empty())?,
+            EntryType::Symlink => symlinkat(link, directory, name)?,
+            EntryType::Link => return self.hard_link(&clean(&link), &place.path(), extensions),
+            EntryType::Fifo => mknodat(directory, name, FileType::Fifo, Mode::empty(), 0)?,
             // The number 0 is a whiteout, which opens no device. The entry's own number is ignored.
             EntryType::Char if self.limits.content == Content::Nested => {
-                mknodat(CWD, target, FileType::CharacterDevice, Mode::empty(), 0)?;
+                mknodat(directory, name, FileType::CharacterDevice, Mode::empty(), 0)?;
             }
             // A container gets its own /dev, and can open no other device.
             EntryType::Char | EntryType::Block => return Ok(()),
             other => return Err(io::Error::other(format!("unsupported entry type {other:?}"))),
         }
-        self.set_attributes(target, entry.header(), extensions)
+        self.set_attributes(place, entry.header(), extensions)
     }
 
     /// Whether a commit has written the entry. See [`MARK`].
@@ -297,10 +316,11 @@ impl Applier<'_> {
 
     fn set_attributes(
         &mut self,
-        target: &Path,
+        place: Place<'_>,
         header: &tar::Header,
         extensions: &Extensions,
     ) -> io::Result<()> {
+        let target = &place.path();
         let content = self.limits.content;
         let is_exact = self.is_exact(extensions);
         if is_exact || (content == Content::Layer && header.entry_type().is_dir()) {
@@ -310,12 +330,22 @@ impl Applier<'_> {
             }
         }
         // Some tools leave numeric fields empty.
-        let id =
-            |id: io::Result<u64>| Some(self.ids.host(id.ok().and_then(|id| id.try_into().ok()).unwrap_or(0)));
-        // This comes first, because it clears setuid bits and capabilities.
-        lchown(target, id(header.uid()), id(header.gid()))?;
+        let id = |id: io::Result<u64>| self.ids.host(id.ok().and_then(|id| id.try_into().ok()).unwrap_or(0));
+        let user = id(header.uid());
+        let group = id(header.gid());
+        // Most files have the right owner and mode already, and a change costs ten times as much as this look.
+        let found = place.stat()?;
+        if found.st_uid != user || found.st_gid != group {
+            // This comes first, because it clears setuid bits and capabilities.
+            let user = (user != u32::MAX).then(|| Uid::from_raw(user));
+            let group = (group != u32::MAX).then(|| Gid::from_raw(group));
+            chownat(place.directory, place.name, user, group, AtFlags::SYMLINK_NOFOLLOW)?;
+        }
         if !header.entry_type().is_symlink() {
-            fs::set_permissions(target, Permissions::from_mode(header.mode()? & 0o7777))?;
+            let mode = header.mode()? & 0o7777;
+            if found.st_mode & 0o7777 != mode {
+                chmodat(place.directory, place.name, Mode::from(mode), AtFlags::empty())?;
+            }
         }
         let mut time = Timespec { tv_sec: header.mtime().unwrap_or(0).cast_signed(), tv_nsec: 0 };
         for (key, value) in extensions {
@@ -335,7 +365,7 @@ impl Applier<'_> {
                 }
             }
         }
-        set_time(target, time)
+        place.set_time(time)
     }
 
     /// Removes what lower layers have at and below `top`.
@@ -439,11 +469,20 @@ impl Applier<'_> {
     }
 
     fn copy(&mut self, from: &mut dyn Read, to: &mut dyn io::Write) -> io::Result<()> {
-        let mut to = io::BufWriter::with_capacity(128 * 1024, to);
         loop {
-            match io::copy(&mut from.take(STEP_BYTES), &mut to)? {
-                0 => return io::Write::flush(&mut to),
-                copied => self.charge(copied)?,
+            let mut filled = 0;
+            while filled < BUFFER_BYTES {
+                match from.read(&mut self.buffer[filled..]) {
+                    Ok(0) => break,
+                    Ok(count) => filled += count,
+                    Err(error) if error.kind() == ErrorKind::Interrupted => {}
+                    Err(error) => return Err(error),
+                }
+            }
+            self.charge(filled as u64)?;
+            to.write_all(&self.buffer[..filled])?;
+            if filled < BUFFER_BYTES {
+                return Ok(());
             }
         }
     }
@@ -487,13 +526,12 @@ fn parse_time(text: &str) -> Option<Timespec> {
     })
 }
 
-fn set_time(path: &Path, time: Timespec) -> io::Result<()> {
-    Ok(utimensat(
-        CWD,
-        path,
-        &Timestamps { last_access: time, last_modification: time },
-        AtFlags::SYMLINK_NOFOLLOW,
-    )?)
+fn kind_of(entry: &Entry<'_, impl Read>) -> EntryType {
+    match entry.header().entry_type() {
+        // Old archives mark a directory only by its name.
+        EntryType::Regular if entry.path_bytes().ends_with(b"/") => EntryType::Directory,
+        kind => kind,
+    }
 }
 
 fn remove(path: &Path) -> io::Result<()> {
