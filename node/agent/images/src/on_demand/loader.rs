@@ -2,13 +2,12 @@
 
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::io;
-use std::ops::Range;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
-use futures::{StreamExt as _, stream};
+use futures::{FutureExt as _, StreamExt as _, stream};
 use parking_lot::Mutex;
 use sandkeeper_agent_base::metrics::{ByteCounter, ON_DEMAND};
 use sandkeeper_async::{Backoff, blocking};
@@ -16,19 +15,13 @@ use sandkeeper_proto::v1;
 use tokio::time::{Instant, sleep, sleep_until};
 use tonic::{Code, Status};
 
+use super::batches::{BATCH_BYTES, Batch, batches, neighbours, ranges};
 use super::shared::{Claim, Shared};
 use crate::cluster_client::index::IndexClient;
 use crate::disk_space::{Reservation, Urgency};
 use crate::store::local::{Content, ContentName, Contents, Receiver, Table, is_damage};
 use crate::{ImageError, ImageName};
 
-/// The compressed bytes of one request for files that nobody waits for. A reader that needs one of them waits for no more.
-const BATCH_BYTES: u64 = 2 << 20;
-/// The most files of one request.
-const BATCH_FILES: usize = 2_048;
-/// A request for a missing file also gets the small ones after it, which are often its neighbours in a directory. This many
-/// compressed bytes take about as long as the round trip that they may save.
-const READ_AHEAD_BYTES: u64 = 64 << 10;
 /// A download up to this size needs no reservation while the disk has space.
 const UNRESERVED_BYTES: u64 = 2 << 20;
 /// The most compressed bytes that hints fetch.
@@ -133,12 +126,6 @@ pub(super) struct Loader {
     present: tokio::sync::Mutex<Option<(u64, Instant)>>,
 }
 
-/// Contents of one table, in the order of its pack.
-struct Batch {
-    table: Arc<Table>,
-    numbers: Vec<usize>,
-}
-
 /// Why contents have not arrived.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum FetchError {
@@ -227,16 +214,29 @@ impl Loader {
                 return Ok(());
             }
             self.misses.fetch_add(1, Relaxed);
-            let mut bytes = 0;
-            let neighbours = (number + 1..table.contents.len()).take(BATCH_FILES).take_while(|next| {
-                bytes += table.contents[*next].length;
-                bytes <= READ_AHEAD_BYTES
-            });
-            let neighbours = Batch { table: Arc::clone(table), numbers: neighbours.collect() };
-            let mut wanted = self.claim_missing(neighbours).await;
-            wanted.push_front((table.contents[number], claim));
+            let wanted = [(table.contents[number], claim)].into();
+            self.read_around(table, number);
             return self.download(client, &table.pack, wanted, &ON_DEMAND.awaited_bytes).await;
         }
+    }
+
+    /// Starts to download the neighbours of a content, unless many such downloads keep the link busy already.
+    fn read_around(self: &Arc<Self>, table: &Arc<Table>, number: usize) {
+        let Some(slot) = self.shared.awaited.take("around", &self.subject.namespace).now_or_never() else {
+            return;
+        };
+        let loader = Arc::clone(self);
+        let table = Arc::clone(table);
+        let contents = self.contents.clone();
+        self.shared.spawn(async move {
+            let _slot = slot;
+            let batch = blocking(move || {
+                let numbers = neighbours(&table.contents, number, |content| !contents.has(content.name));
+                Batch { table, numbers }
+            });
+            // A reader that needs one of them repeats the attempt.
+            let _ = loader.download_batch(batch.await).await;
+        });
     }
 
     /// Claims those contents that are neither present nor being downloaded.
@@ -317,6 +317,10 @@ impl Loader {
     /// Downloads a batch that nobody waits for.
     async fn download_ahead(&self, batch: Batch, kind: &str) -> Result<(), FetchError> {
         let _slot = self.shared.ahead.take(kind, &self.subject.namespace).await;
+        self.download_batch(batch).await
+    }
+
+    async fn download_batch(&self, batch: Batch) -> Result<(), FetchError> {
         let table = Arc::clone(&batch.table);
         let wanted = self.claim_missing(batch).await;
         if wanted.is_empty() {
@@ -424,38 +428,4 @@ fn total_bytes(tables: &[Arc<Table>]) -> u64 {
 fn present_bytes(tables: &[Arc<Table>], contents: &Contents) -> u64 {
     let all = tables.iter().flat_map(|table| &table.contents);
     all.filter(|content| contents.has(content.name)).map(|content| content.size).sum()
-}
-
-/// Divides the wanted contents into requests.
-fn batches(tables: &[Arc<Table>], mut is_wanted: impl FnMut(&Content) -> bool) -> Vec<Batch> {
-    let mut batches = Vec::<Batch>::new();
-    for table in tables {
-        let mut bytes = BATCH_BYTES;
-        for (number, content) in table.contents.iter().enumerate().filter(|(_, content)| is_wanted(content)) {
-            match batches.last_mut() {
-                Some(last) if bytes + content.length <= BATCH_BYTES && last.numbers.len() < BATCH_FILES => {
-                    last.numbers.push(number);
-                    bytes += content.length;
-                }
-                _ => {
-                    batches.push(Batch { table: Arc::clone(table), numbers: vec![number] });
-                    bytes = content.length;
-                }
-            }
-        }
-    }
-    batches
-}
-
-/// The ranges of their frames. Adjacent ones are merged.
-fn ranges(contents: &[Content]) -> Vec<Range<u64>> {
-    let mut ranges = Vec::<Range<u64>>::new();
-    for content in contents {
-        let end = content.offset + content.length;
-        match ranges.last_mut() {
-            Some(last) if last.end == content.offset => last.end = end,
-            _ => ranges.push(content.offset..end),
-        }
-    }
-    ranges
 }

@@ -9,6 +9,7 @@
 //!
 //! Architecture invariant: any failure before a start only makes the caller unpack the image whole.
 
+mod batches;
 mod fallback;
 mod indexer;
 mod loader;

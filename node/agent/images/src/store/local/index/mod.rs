@@ -62,6 +62,11 @@ pub(crate) struct Content {
 }
 
 impl Content {
+    #[cfg(test)]
+    pub(crate) fn of_length(length: u64) -> Self {
+        Self { name: ContentName([0; _]), digest: [0; _], size: length, offset: 0, length, path: 0 }
+    }
+
     fn put_record(&self, to: &mut Vec<u8>) {
         to.put_slice(&self.digest);
         to.put_u64_le(self.size);
