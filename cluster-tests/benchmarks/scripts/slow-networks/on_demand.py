@@ -71,8 +71,9 @@ class Agent:
     def flags(self, tag: object) -> list[str]:
         return [f"--image={image(tag)}", f"--pool={self.name}", "--memory=1GiB", "--cpu=2"]
 
-    def time(self, tag: object, script: str) -> float:
-        command = self.cluster.command("run", *self.flags(tag), "--", "sh", "-ec", script)
+    def time(self, tag: object, script: str, namespace: str = "default") -> float:
+        flags = [*self.flags(tag), f"--namespace={namespace}"]
+        command = self.cluster.command("run", *flags, "--", "sh", "-ec", script)
         return seconds(lambda: subprocess.run(command, check=True, stdout=subprocess.DEVNULL, timeout=900))
 
     def fetch_all(self, tag: object) -> None:
@@ -106,12 +107,12 @@ def pull(cluster: Cluster, layout: str) -> None:
 
 
 def first_starts(cluster: Cluster, on_demand: Sequence[str], whole: Sequence[str]) -> None:
-    def first_start(program: Sequence[str], tag: object, script: str) -> float:
+    def first_start(program: Sequence[str], tag: object, script: str, namespace: str = "default") -> float:
         with (
             Agent.start(cluster, program) as agent,
             cluster.network.shaped(RTT_MS, [FAR], limits={FAR: LINK}),
         ):
-            return agent.time(tag, script)
+            return agent.time(tag, script, namespace)
 
     def compare(name: str, times: list[float], reference: float) -> None:
         median = statistics.median(times)
@@ -121,16 +122,16 @@ def first_starts(cluster: Cluster, on_demand: Sequence[str], whole: Sequence[str
             f"{min(times):.1f} to {max(times):.1f}; {median / reference:.2f} of whole",
         )
 
+    for number in (1, 2):
+        cluster.cli("image", "share", image(number))
     for name, script in {"Python": PYTHON, "Django test": DJANGO}.items():
         heading(f"{name}, on an empty agent")
         reference = first_start(whole, 1, script)
         row("whole", f"{reference:.1f} s")
-        compare("first in the cluster", [first_start(on_demand, 1, script)], reference)
-        compare(
-            "another image, afterwards",
-            [first_start(on_demand, 2 + n, script) for n in range(ROUNDS)],
-            reference,
-        )
+        # Each namespace has its own hints.
+        namespaces = [f"round-{uuid.uuid4().hex[:8]}" for _ in range(ROUNDS)]
+        for label, number in [("first in the cluster", 1), ("another image, afterwards", 2)]:
+            compare(label, [first_start(on_demand, number, script, own) for own in namespaces], reference)
     for name, tag, script in [("A large Git pack", "git", GIT), ("Reading everything", "1", EVERYTHING)]:
         heading(f"{name}, on an empty agent")
         reference = first_start(whole, tag, script)
