@@ -65,11 +65,12 @@ impl State {
         })
     }
 
-    /// Sets an item's time, and the state of a blob that is not damaged.
+    /// Sets an item's time, and the state of a blob that is not damaged. Keeping a blob of an index does not charge it.
     fn touch(&mut self, namespace: &Label, key: &ItemKey, time: Timestamp, state: BlobState) {
         let mut record = self.take_existing_item(namespace, key);
         if let Item::Blob(blob) = &mut record.item
             && blob.state != BlobState::Damaged
+            && !(blob.state == BlobState::OfIndex && state == BlobState::Live)
         {
             blob.state = state;
         }

@@ -104,6 +104,15 @@ pub enum BlobAction {
     ReportDamage(BlobDigest, Uuid),
     /// Record that this object of a blob is whole, and stored under the cluster's own id.
     Adopt(BlobDigest, Uuid),
+    /// Record an upload as a blob of an index. Only an agent that is indexing an image of the namespace may send it.
+    CommitIndex {
+        /// The upload, which needs to reserve no bytes.
+        object: Uuid,
+        /// The verified digest.
+        digest: BlobDigest,
+        /// The size.
+        bytes: u64,
+    },
 }
 
 /// See [`CatalogAction::StartBuild`], and [`crate::Build`] for the fields.
@@ -128,6 +137,10 @@ impl CatalogAction {
                 | Self::Tag(..)
                 | Self::StartBuild(_)
         )
+    }
+
+    pub(crate) fn is_about_index(&self) -> bool {
+        matches!(self, Self::Index(..) | Self::Blob(BlobAction::CommitIndex { .. }))
     }
 
     pub(crate) fn is_release(&self) -> bool {

@@ -67,7 +67,7 @@ impl Request {
             Command::SuspendSandbox(_) | Command::ResumeSandbox(_) | Command::Template(_) => {
                 TEMPLATES_SINCE.max(version_of_tags(self))
             }
-            Command::Catalog(command) if matches!(command.action, CatalogAction::Index(..)) => INDEXES_SINCE,
+            Command::Catalog(command) if command.action.is_about_index() => INDEXES_SINCE,
             Command::Catalog(_) => IMAGES_SINCE.max(version_of_tags(self)),
             Command::Job(command) if command.is_about_callback() => CALLBACKS_SINCE,
             Command::Job(_) => JOBS_SINCE.max(version_of_tags(self)),

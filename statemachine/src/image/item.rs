@@ -79,6 +79,8 @@ pub enum BlobState {
     Released,
     /// A download has found it missing or corrupt. The next push of it replaces it.
     Damaged,
+    /// It belongs to an index. Nobody has asked for that, so it does not count towards the quota.
+    OfIndex,
 }
 
 impl Item {
@@ -154,7 +156,9 @@ pub enum CatalogChange {
 impl CatalogChange {
     pub(crate) fn is_about_index(&self) -> bool {
         match self {
-            Self::Put(item) => matches!(item, Item::Index(_)),
+            Self::Put(item) => {
+                matches!(item, Item::Index(_) | Item::Blob(StoredBlob { state: BlobState::OfIndex, .. }))
+            }
             Self::Kept(keys) | Self::Removed(keys) => keys.iter().any(|key| matches!(key, ItemKey::Index(_))),
             Self::Released(_) | Self::BuildFinished(..) => false,
         }

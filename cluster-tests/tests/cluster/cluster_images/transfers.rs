@@ -40,6 +40,8 @@ async fn a_bad_upload_stores_nothing() {
     cluster.cli("quota set -n default --storage 1MiB").await;
     assert_eq!(reason(client.upload_blob(sized(2 << 20), stream::pending()).await), "QUOTA_EXCEEDED");
     assert_eq!(reason(client.upload_blob(any(), endless()).await), "QUOTA_EXCEEDED");
+    let for_index = v1::UploadBlobStart { for_index: true, ..any() };
+    assert_eq!(reason(client.upload_blob(for_index, endless()).await), "PERMISSION_DENIED");
     saved(&cluster, "big.tar", &["big"], &vec![7; 2 * MIB]);
     script(&cluster, "sk image import big.tar").await.failed_saying(&["QUOTA_EXCEEDED", "image prune"]);
 

@@ -16,11 +16,13 @@ add_layer() { # DIRECTORY TAR-OPTION...
 
 random_file() { head -c "$2" /dev/urandom >"$1"; } # PATH SIZE
 
+wait_for_index() { eventually prints '*READY' field index_status image get "$1"; }
+
 import() {
     umoci gc --layout layout
     tar -C layout -cf image.tar .
     sk image import image.tar --name "$1"
-    eventually prints '*READY' field index_status image get "$1"
+    wait_for_index "$1"
 }
 
 # Imports an image with every kind of file in /data and /special, and this many directories of 420 KB in /rounds. `reference` gets what umoci
@@ -96,6 +98,12 @@ files_arrive_when_they_are_opened() {
     create second "$@"
     equals_reference second
     terminate box second
+}
+
+# The quota has room for the image, but not for as much again.
+an_index_needs_no_quota() {
+    sk quota set --namespace tight --storage "$(($(stat -c %s image.tar) / 1024 + 1))KiB"
+    SANDKEEPER_NAMESPACE=tight import "$image"
 }
 
 # gVisor hides some attributes, so this compares with the whole image under gVisor.

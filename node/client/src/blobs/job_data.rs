@@ -104,7 +104,7 @@ impl Client {
             namespace: namespace.to_owned(),
             digest,
             size_bytes: Some(parts.iter().map(|part| part.len() as u64).sum()),
-            alias: String::new(),
+            ..Default::default()
         };
         match self.upload_blob_from(start, || stream::iter(parts.clone().into_iter().map(Ok))).await {
             Ok(blob) => Ok(blob.digest),

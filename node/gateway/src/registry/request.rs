@@ -98,7 +98,7 @@ impl Call {
     }
 
     pub(super) fn upload(&self, digest: String, size_bytes: Option<u64>) -> v1::UploadBlobStart {
-        v1::UploadBlobStart { namespace: self.namespace.clone(), digest, size_bytes, alias: String::new() }
+        v1::UploadBlobStart { namespace: self.namespace.clone(), digest, size_bytes, ..Default::default() }
     }
 
     /// The repository's images, including shared ones.

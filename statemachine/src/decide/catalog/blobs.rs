@@ -30,7 +30,9 @@ impl Draft {
             state.blob(namespace, *digest).filter(|blob| blob.object == *object)
         };
         match action {
-            BlobAction::Reserve { bytes, .. } | BlobAction::Commit { bytes, .. }
+            BlobAction::Reserve { bytes, .. }
+            | BlobAction::Commit { bytes, .. }
+            | BlobAction::CommitIndex { bytes, .. }
                 if *bytes > MAX_BLOB_BYTES =>
             {
                 let rule = format!("a blob may have at most {} GiB", MAX_BLOB_BYTES >> 30);
@@ -64,28 +66,47 @@ impl Draft {
                     self.push_catalog(cause, namespace, change, format!("blob {digest} has an alias"));
                 }
             }
+            &BlobAction::CommitIndex { object, digest, bytes } => {
+                if state.blob(namespace, digest).is_some_and(|blob| blob.state != BlobState::Damaged) {
+                    self.close_upload(cause, namespace, object);
+                    self.require_index_blobs(cause, namespace, [digest])?;
+                } else if is_open(&object) {
+                    let blob =
+                        StoredBlob { digest, size_bytes: bytes, cluster, object, state: BlobState::OfIndex };
+                    self.put_blob(cause, namespace, blob, "was uploaded for an index");
+                } else {
+                    return Err(expired());
+                }
+            }
             BlobAction::Abort(object) => self.close_upload(cause, namespace, *object),
             BlobAction::Keep(names) => {
                 let mut keys = BTreeSet::new();
+                let mut unused = BTreeSet::new();
                 for name in names.iter().take(MAX_BLOBS) {
-                    keys.extend(state.intact_blob(namespace, name).map(|blob| ItemKey::Blob(blob.digest)));
+                    let digest = state.intact_blob(namespace, name).map(|blob| blob.digest);
+                    keys.extend(digest.map(ItemKey::Blob));
+                    unused.extend(digest.filter(|digest| !state.uses_blob(namespace, *digest)));
                     keys.extend(
                         state
                             .catalog_record(namespace, &ItemKey::Alias(name.clone()))
                             .map(|alias| alias.item.key()),
                     );
                 }
+                self.charge_index_blobs(cause, namespace, unused);
                 self.push_kept(cause, namespace, Vec::from_iter(keys));
             }
             BlobAction::ReportDamage(digest, object) => {
                 if let Some(blob) = stored(digest, object).filter(|blob| blob.state != BlobState::Damaged) {
-                    let blob = StoredBlob { state: BlobState::Damaged, ..blob };
-                    self.put_blob(
-                        cause,
-                        namespace,
-                        blob,
-                        "is damaged; import, push or build its images again",
-                    );
+                    let is_of_index = blob.state == BlobState::OfIndex;
+                    let what = if is_of_index {
+                        "of an index is damaged"
+                    } else {
+                        "is damaged; import, push or build its images again"
+                    };
+                    self.put_blob(cause, namespace, StoredBlob { state: BlobState::Damaged, ..blob }, what);
+                    if is_of_index {
+                        self.renew_indexes_with(cause, namespace, blob.digest);
+                    }
                 }
             }
             BlobAction::Adopt(digest, object) => {
@@ -93,7 +114,13 @@ impl Draft {
                 if let Some(blob) = stored(digest, object).filter(changes) {
                     let what =
                         if blob.cluster == cluster { "is whole again" } else { "was copied to this cluster" };
-                    let state = if blob.state == BlobState::Damaged { BlobState::Live } else { blob.state };
+                    let state = match blob.state {
+                        BlobState::Damaged if state.indexes_with(namespace, blob.digest).next().is_some() => {
+                            BlobState::OfIndex
+                        }
+                        BlobState::Damaged => BlobState::Live,
+                        unchanged => unchanged,
+                    };
                     self.put_blob(cause, namespace, StoredBlob { cluster, state, ..blob }, what);
                 }
             }
@@ -108,15 +135,56 @@ impl Draft {
         namespace: &Label,
         digests: impl IntoIterator<Item = BlobDigest>,
     ) -> Result<(), Rejection> {
-        let key = |digest| {
-            self.state()
-                .blob(namespace, digest)
-                .map(|_| ItemKey::Blob(digest))
-                .ok_or(Rejection::BlobNotFound(digest))
-        };
-        let keys = digests.into_iter().map(key).collect::<Result<_, _>>()?;
-        self.push_kept(cause, namespace, keys);
+        let blobs = self.existing_blobs(namespace, digests)?;
+        self.charge_index_blobs(cause, namespace, blobs.iter().map(|blob| blob.digest));
+        self.push_kept(cause, namespace, blobs.iter().map(|blob| ItemKey::Blob(blob.digest)).collect());
         Ok(())
+    }
+
+    /// Like [`Self::require_blobs`], for an index. Those that nothing else refers to do not count towards the quota.
+    pub(super) fn require_index_blobs(
+        &mut self,
+        cause: &mut Cause,
+        namespace: &Label,
+        digests: impl IntoIterator<Item = BlobDigest>,
+    ) -> Result<(), Rejection> {
+        let blobs = self.existing_blobs(namespace, digests)?;
+        for blob in &blobs {
+            if matches!(blob.state, BlobState::Live | BlobState::Released)
+                && !self.state().uses_blob(namespace, blob.digest)
+            {
+                let blob = StoredBlob { state: BlobState::OfIndex, ..*blob };
+                self.put_blob(cause, namespace, blob, "belongs to an index");
+            }
+        }
+        self.push_kept(cause, namespace, blobs.iter().map(|blob| ItemKey::Blob(blob.digest)).collect());
+        Ok(())
+    }
+
+    fn existing_blobs(
+        &self,
+        namespace: &Label,
+        digests: impl IntoIterator<Item = BlobDigest>,
+    ) -> Result<Vec<StoredBlob>, Rejection> {
+        let find = |digest| self.state().blob(namespace, digest).ok_or(Rejection::BlobNotFound(digest));
+        digests.into_iter().map(find).collect()
+    }
+
+    /// Charges those of these blobs that came with an index. Users could otherwise keep any amount of data through them.
+    fn charge_index_blobs(
+        &mut self,
+        cause: &mut Cause,
+        namespace: &Label,
+        digests: impl IntoIterator<Item = BlobDigest>,
+    ) {
+        for digest in digests {
+            if let Some(blob) = self.state().blob(namespace, digest)
+                && blob.state == BlobState::OfIndex
+            {
+                let blob = StoredBlob { state: BlobState::Live, ..blob };
+                self.put_blob(cause, namespace, blob, "is kept apart from its index");
+            }
+        }
     }
 
     /// Releases those of these blobs that nothing refers to any more.

@@ -5,10 +5,13 @@ use std::sync::Arc;
 use crate::command::IndexAction;
 use crate::draft::{Cause, Draft};
 use crate::image::{CatalogChange, ImageIndex, IndexProgress, Item, LayerIndex, MAX_BLOBS};
-use crate::image_name::ClusterImage;
+use crate::image_name::{BlobDigest, ClusterImage};
 use crate::limits::{MAX_TEXT_BYTES, bounded};
 use crate::rejection::Rejection;
-use crate::values::ids::AgentId;
+use crate::values::ids::{AgentId, Label};
+
+/// The most images that one damaged blob renews. They all get back the same blob, which repairs the others too.
+const RENEWED_AT_ONCE: usize = 8;
 
 impl Draft {
     /// May fail after it has added events.
@@ -55,6 +58,20 @@ impl Draft {
         }
     }
 
+    /// Lets images be indexed again whose index has this damaged blob.
+    pub(super) fn renew_indexes_with(&mut self, cause: &mut Cause, namespace: &Label, blob: BlobDigest) {
+        let images: Vec<_> = self
+            .state()
+            .indexes_with(namespace, blob)
+            .filter(|index| index.progress == IndexProgress::Ready)
+            .map(|index| ClusterImage::new(namespace, index.image))
+            .take(RENEWED_AT_ONCE)
+            .collect();
+        for image in &images {
+            self.set_index_progress(cause, image, IndexProgress::Waiting);
+        }
+    }
+
     fn record_index(
         &mut self,
         cause: &mut Cause,
@@ -74,7 +91,7 @@ impl Draft {
         };
         let layers = layers.iter().map(in_use).collect();
         let index = ImageIndex { image: image.digest, layers, progress: IndexProgress::Ready };
-        self.require_blobs(cause, &image.namespace, index.blobs())?;
+        self.require_index_blobs(cause, &image.namespace, index.blobs())?;
         self.put_index(cause, image, index);
         self.release_blobs(cause, &image.namespace, &replaced);
         Ok(())

@@ -122,7 +122,8 @@ impl State {
         let is_garbage = |record: &&CatalogRecord| match &record.item {
             Item::Upload { .. } => record.time.plus(UPLOAD_LEASE) < now,
             Item::Blob(blob) => {
-                let before = if blob.state == BlobState::Live { pushed_before } else { unused_before };
+                let is_pushed = matches!(blob.state, BlobState::Live | BlobState::OfIndex);
+                let before = if is_pushed { pushed_before } else { unused_before };
                 record.time < before && !self.uses_blob(namespace, blob.digest)
             }
             Item::Alias(..) => record.time < unused_before,

@@ -1,12 +1,13 @@
 //! Which images have an index, which need one, and who makes it.
 
+use std::ops::Bound;
 use std::sync::Arc;
 
 use imbl::OrdSet;
 
 use crate::fleet::capabilities::Capabilities;
 use crate::image::{BlobState, INDEX_LEASE, ImageIndex, IndexProgress, Item, ItemKey, LayerIndex};
-use crate::image_name::ClusterImage;
+use crate::image_name::{BlobDigest, ClusterImage};
 use crate::state::State;
 use crate::values::ids::{AgentId, Label};
 use crate::version::INDEXES_SINCE;
@@ -24,6 +25,17 @@ impl State {
     pub fn image_index(&self, image: &ClusterImage) -> Option<&Arc<ImageIndex>> {
         let record = self.catalog_record(&image.namespace, &ItemKey::Index(image.digest))?;
         if let Item::Index(index) = &record.item { Some(index) } else { None }
+    }
+
+    /// The indexes that have a blob. This scans all those of the namespace.
+    pub(crate) fn indexes_with(
+        &self,
+        namespace: &Label,
+        blob: BlobDigest,
+    ) -> impl Iterator<Item = &Arc<ImageIndex>> {
+        self.catalog_from(namespace, Bound::Included(ItemKey::Index(BlobDigest::default())))
+            .map_while(|record| if let Item::Index(index) = &record.item { Some(index) } else { None })
+            .filter(move |index| index.blobs().any(|own| own == blob))
     }
 
     /// Whether none of the blobs of an index is known to be damaged.

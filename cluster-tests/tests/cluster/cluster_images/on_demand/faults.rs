@@ -199,19 +199,20 @@ fn a_waiting_reader_delays_no_kill_freeze_or_other_read() {
 
 #[test]
 #[ignore = "needs root, crun, umoci, cc, attr, setcap, busybox and jq"]
-fn a_damaged_index_is_replaced_by_the_whole_image() {
+fn a_damaged_index_is_replaced_by_the_whole_image_and_made_again() {
     alone(async || {
         let cluster = start_with(options(1, 1), &[ON_DEMAND], 0).await;
-        let is_list = |path: &PathBuf| fs::read(path).unwrap().windows(8).any(|bytes| bytes == b"SKINDEX1");
+        let is_list =
+            |path: &PathBuf| fs::read(path).unwrap_or_default().windows(8).any(|bytes| bytes == b"SKINDEX1");
         let lists: Vec<_> = files(&cluster.store_dir()).into_iter().filter(is_list).collect();
         assert!(lists.len() >= 3, "{lists:?}");
         flip_bits(&lists);
         check(&cluster, &["is_unpacked_whole", "index"]).await;
-        eventually("the image shows the damage", || async {
-            let image = cluster.cli("image get localhost:1/varied:1").await;
-            if image.contains("damaged") { Ok(()) } else { Err(image) }
+        eventually("the list is stored again", || async {
+            let now = files(&cluster.store_dir()).into_iter().filter(is_list).collect::<Vec<_>>();
+            if now.iter().any(|list| !lists.contains(list)) { Ok(()) } else { Err(format!("{now:?}")) }
         })
         .await;
-        check(&cluster, &["import", "localhost:1/varied:1"]).await;
+        check(&cluster, &["wait_for_index", "localhost:1/varied:1"]).await;
     });
 }

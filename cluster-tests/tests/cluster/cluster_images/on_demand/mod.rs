@@ -36,6 +36,7 @@ fn files_arrive_when_they_are_opened() {
         let cluster = start_one(&[ON_DEMAND]).await;
         check(&cluster, &["files_arrive_when_they_are_opened"]).await;
         check(&cluster, &["contents_are_stored_once_for_each_namespace"]).await;
+        check(&cluster, &["an_index_needs_no_quota"]).await;
     });
 }
 

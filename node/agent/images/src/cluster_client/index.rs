@@ -2,6 +2,7 @@
 
 use std::collections::VecDeque;
 use std::ops::Range;
+use std::path::Path;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -169,6 +170,13 @@ async fn next_data(mut responses: Responses) -> Result<(Option<Bytes>, Responses
 }
 
 impl ClusterClient {
+    /// Uploads the files of an index, which are named by their digests.
+    pub(crate) async fn publish_index(&self, namespace: &str, files: &[(&str, &Path)]) -> Result<(), Status> {
+        let common =
+            v1::UploadBlobStart { namespace: namespace.to_owned(), for_index: true, ..Default::default() };
+        self.publish_as(&common, files).await
+    }
+
     pub(crate) async fn finish_indexing(&self, request: &v1::FinishIndexingRequest) -> Result<(), Status> {
         let finish = |channel| {
             let request = request.clone();

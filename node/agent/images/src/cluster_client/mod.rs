@@ -100,6 +100,13 @@ impl ClusterClient {
 
     /// Uploads those files, given with their digests, that the namespace lacks. The caller must limit the time.
     pub async fn publish(&self, namespace: &str, files: &[(&str, &Path)]) -> Result<(), Status> {
+        self.publish_as(&v1::UploadBlobStart { namespace: namespace.to_owned(), ..Default::default() }, files)
+            .await
+    }
+
+    /// Like [`Self::publish`]. `common` has the fields that all uploads share.
+    async fn publish_as(&self, common: &v1::UploadBlobStart, files: &[(&str, &Path)]) -> Result<(), Status> {
+        let namespace = &common.namespace;
         let mut present =
             self.keep(namespace, files.iter().map(|(digest, _)| (*digest).to_owned()).collect()).await?;
         let mut uploads = Vec::new();
@@ -107,7 +114,7 @@ impl ClusterClient {
             if !present.contains(digest) {
                 // Two files may have the same digest.
                 present.insert(digest.to_owned());
-                uploads.push(self.call(move |channel| upload(channel, namespace, digest, path).boxed()));
+                uploads.push(self.call(move |channel| upload(channel, common, digest, path).boxed()));
             }
         }
         stream::iter(uploads).buffer_unordered(MAX_PARALLEL_UPLOADS).try_collect().await
@@ -209,15 +216,19 @@ async fn next_data(mut download: Download) -> Result<(Option<Bytes>, Download), 
     }
 }
 
-async fn upload(channel: Channel, namespace: &str, digest: &str, path: &Path) -> Result<(), Status> {
+async fn upload(
+    channel: Channel,
+    common: &v1::UploadBlobStart,
+    digest: &str,
+    path: &Path,
+) -> Result<(), Status> {
     let unreadable =
         |error| Status::data_loss(format!("the agent cannot read its copy of {digest}: {error}"));
     let file = tokio::fs::File::open(path).await.map_err(unreadable)?;
     let start = v1::UploadBlobStart {
-        namespace: namespace.to_owned(),
         digest: digest.to_owned(),
         size_bytes: Some(file.metadata().await.map_err(unreadable)?.len()),
-        alias: String::new(),
+        ..common.clone()
     };
     let message = |start, data, last| v1::UploadBlobRequest { start, data, last };
     // A read error ends the data early, and the control node then rejects the size.

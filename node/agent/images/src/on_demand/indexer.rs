@@ -265,7 +265,7 @@ impl Indexer<'_> {
                 transient @ IndexError::Transient(_) => transient,
             })?;
             self.cluster
-                .publish(&layer.namespace, &[(&index.entries, &entries), (&index.pack, &pack)])
+                .publish_index(&layer.namespace, &[(&index.entries, &entries), (&index.pack, &pack)])
                 .await?;
             Ok(index)
         };

@@ -56,7 +56,7 @@ async fn upload_blob(
         namespace: call.namespace,
         digest: call.query.digest,
         size_bytes: transfer::declared_size(&headers),
-        alias: String::new(),
+        ..Default::default()
     };
     let mut content = transfer::content(&headers, body)?;
     let v1::Blob { digest, size_bytes } =

@@ -38,6 +38,14 @@ impl World {
         self.state.image_index(&image(5)).map(|index| index.progress.clone())
     }
 
+    /// Returns the upload.
+    fn upload_for_index(&mut self, blob: u8) -> Uuid {
+        let object = Uuid::from_u128(u128::from(self.state.revision()) << 64);
+        self.must(on_blob(BlobAction::Reserve { object, bytes: 0, renew: false }));
+        self.must(on_blob(BlobAction::CommitIndex { object, digest: digest(blob), bytes: blob.into() }));
+        object
+    }
+
     fn unassigned(&self) -> usize {
         self.state.images_to_index().count()
     }
@@ -59,13 +67,48 @@ fn only_the_assigned_agent_records_an_index_which_lasts_as_long_as_its_image() {
     world.must(tag("again", &[5, 10]));
     assert_eq!((world.index_progress(), world.unassigned()), (Some(IndexProgress::Ready), 0));
     assert_eq!(world.collect_blobs(Some(0)), [5, 10, 20, 30]);
-    assert_eq!(world.storage(), 5 + 10 + 20 + 30);
+    assert_eq!(world.storage(), 5 + 10);
     assert!(reloaded(&world.state) == world.state);
 
     world.must(untag("app"));
     world.must(untag("again"));
     assert_eq!(world.collect_blobs(Some(0)), [0; 0]);
     assert_eq!((world.index_progress(), world.unassigned()), (None, 0));
+}
+
+#[test]
+fn an_index_counts_towards_the_quota_only_where_users_keep_its_blobs() {
+    let mut world = with_image();
+    let keep = |blob: u8| on_blob(BlobAction::Keep(vec![digest(blob).to_string().into()]));
+    world.must(assign(5, "a2"));
+    for blob in [20, 30, 40] {
+        world.upload_for_index(blob);
+    }
+    assert_eq!(world.storage(), 5 + 10);
+    world.must(finish_index(5, "a2", Ok(())));
+    world.must(keep(20));
+    assert_eq!(world.storage(), 5 + 10);
+    world.must(keep(40));
+    assert_eq!(world.storage(), 5 + 10 + 40, "no index has it");
+    world.must(tag("packed", &[30]));
+    assert_eq!(world.storage(), 5 + 10 + 30 + 40);
+    assert!(reloaded(&world.state) == world.state);
+}
+
+#[test]
+fn a_damaged_index_is_made_again() {
+    let mut world = with_image();
+    world.must(assign(5, "a2"));
+    world.upload_for_index(20);
+    let pack = world.upload_for_index(30);
+    world.must(finish_index(5, "a2", Ok(())));
+    world.must(on_blob(BlobAction::ReportDamage(digest(30), pack)));
+    assert_eq!((world.index_progress(), world.unassigned()), (Some(IndexProgress::Waiting), 1));
+    world.must(assign(5, "a3"));
+    world.upload_for_index(30);
+    world.must(finish_index(5, "a3", Ok(())));
+    assert!(world.state.is_intact_index(&label("default"), world.state.image_index(&image(5)).unwrap()));
+    assert_eq!(world.storage(), 5 + 10);
 }
 
 #[test]

@@ -5,7 +5,7 @@ use futures::stream::{self, BoxStream};
 use futures::{StreamExt, TryStreamExt};
 use sandkeeper_proto::v1;
 use sandkeeper_proto::v1::blob_service_server::BlobService;
-use sandkeeper_statemachine::{Actor, BlobAction, CatalogAction, Label, Rejection, Sandbox};
+use sandkeeper_statemachine::{Actor, AgentId, BlobAction, CatalogAction, Label, Rejection, Sandbox};
 use tonic::{Request, Response, Status, Streaming};
 
 use super::upload::Uploaded;
@@ -49,6 +49,22 @@ impl Api {
             || Rejection::PermissionDenied(format!("{caller} runs no build or job in namespace {namespace}"));
         agent.map(Actor::Agent).ok_or_else(denied).map_err(rejected)
     }
+
+    /// The actor of an upload for an index, which no quota limits.
+    async fn indexer(&self, caller: &Caller, call: &Call, namespace: &Label) -> Result<Actor, Status> {
+        let state = self.read(None, call.deadline).await?.state;
+        let is_caller = |agent: &&AgentId| match caller {
+            Caller::Agent(certificate) => speaks_for(certificate, agent),
+            // An open cluster cannot tell its agents from others.
+            Caller::Anonymous => true,
+            Caller::Client(_) | Caller::Node(_) => false,
+        };
+        let indexing = state.indexing().filter(|(image, _)| image.namespace == *namespace);
+        let agent = indexing.map(|(_, agent)| agent).find(is_caller).cloned();
+        let denied =
+            || Rejection::PermissionDenied(format!("{caller} indexes no image of namespace {namespace}"));
+        agent.map(Actor::Agent).ok_or_else(denied).map_err(rejected)
+    }
 }
 
 #[sandkeeper_macros::service]
@@ -69,7 +85,11 @@ impl BlobService for Api {
         let new = convert::new_blob(&start).map_err(rejected)?;
         let namespace = new.namespace.clone();
         audit::note(|subject| subject.namespace(namespace.as_str()));
-        let actor = self.builder_or_user(&caller, &call, &new.namespace).await?;
+        let actor = if new.is_for_index {
+            self.indexer(&caller, &call, &namespace).await?
+        } else {
+            self.builder_or_user(&caller, &call, &namespace).await?
+        };
         let rest = stream::try_unfold((!first.last).then_some(inbound), next_data);
         let Uploaded { digest, size_bytes } =
             self.upload(actor, new, stream::iter([Ok(first.data)]).chain(rest).boxed()).await?;

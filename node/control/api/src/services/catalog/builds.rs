@@ -158,7 +158,8 @@ impl Api {
         encoded: Vec<u8>,
     ) -> Result<BlobDigest, Status> {
         let size = Some(encoded.len() as u64);
-        let blob = NewBlob { namespace: namespace.clone(), digest: None, size, alias: None };
+        let blob =
+            NewBlob { namespace: namespace.clone(), digest: None, size, alias: None, is_for_index: false };
         Ok(self.upload(call.actor.clone(), blob, stream::iter([Ok(encoded.into())]).boxed()).await?.digest)
     }
 

@@ -73,6 +73,7 @@ impl Upload {
     }
 
     async fn reserve(&self, bytes: u64, renew: bool) -> Result<(), Status> {
+        let bytes = if self.new.is_for_index { 0 } else { bytes };
         self.submit(BlobAction::Reserve { object: self.object, bytes, renew }).await
     }
 
@@ -109,8 +110,13 @@ impl Upload {
                 "the blob's digest is {digest}, but its stated digest is {stated}"
             )));
         }
-        let alias = self.new.alias.clone();
-        self.submit(BlobAction::Commit { object: self.object, digest, bytes: size, alias }).await?;
+        let object = self.object;
+        let commit = if self.new.is_for_index {
+            BlobAction::CommitIndex { object, digest, bytes: size }
+        } else {
+            BlobAction::Commit { object, digest, bytes: size, alias: self.new.alias.clone() }
+        };
+        self.submit(commit).await?;
         Ok(Uploaded { digest, size_bytes: size })
     }
 }

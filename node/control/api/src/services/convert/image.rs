@@ -25,6 +25,7 @@ pub(crate) struct NewBlob {
     pub digest: Option<BlobDigest>,
     pub size: Option<u64>,
     pub alias: Option<SmolStr>,
+    pub is_for_index: bool,
 }
 
 pub(crate) fn new_blob(wire: &v1::UploadBlobStart) -> Result<NewBlob, Rejection> {
@@ -40,6 +41,7 @@ pub(crate) fn new_blob(wire: &v1::UploadBlobStart) -> Result<NewBlob, Rejection>
         digest: fields.optional("start.digest", &wire.digest),
         size: wire.size_bytes,
         alias: (!wire.alias.is_empty()).then(|| wire.alias.as_str().into()),
+        is_for_index: wire.for_index,
     };
     fields.done().map(|()| new)
 }

@@ -19,6 +19,10 @@ use crate::store::local::layers::{decompress, max_unpacked};
 /// The largest file that the list has whole, and the most bytes of all such files.
 const MAX_INLINE_BYTES: u64 = 1 << 20;
 const MAX_ALL_INLINE_BYTES: u64 = 16 << 20;
+/// An index may take this many times the size of its layer, plus [`SIZE_ALLOWANCE`]. Ordinary ones take little more than the
+/// layer. No quota counts an index, so this bounds what users can make the store hold.
+const MAX_SIZE_RATIO: u64 = 4;
+const SIZE_ALLOWANCE: u64 = 1 << 20;
 const BUFFER_BYTES: usize = 128 << 10;
 /// The bytes between two checks of the disk.
 const STEP_BYTES: u64 = 16 << 20;
@@ -31,6 +35,7 @@ pub(crate) fn build_index(
     pack: &Path,
     check: &dyn Fn(u64) -> io::Result<()>,
 ) -> io::Result<()> {
+    let max_bytes = layer.metadata()?.len() * MAX_SIZE_RATIO + SIZE_ALLOWANCE;
     let mut indexer = Indexer {
         // The table comes first in the list, but is known last.
         tar: tar::Builder::new(zstd::Encoder::new(File::create(entries)?, 1)?),
@@ -65,7 +70,13 @@ pub(crate) fn build_index(
         return Err(invalid(format!("it unpacks to {found}, but the image configuration expects {diff_id}")));
     }
     indexer.tar.into_inner()?.finish()?;
-    write_list(entries, diff_id, &indexer.contents)
+    write_list(entries, diff_id, &indexer.contents)?;
+    if entries.metadata()?.len() + pack.metadata()?.len() > max_bytes {
+        return Err(invalid(format!(
+            "its index would be more than {MAX_SIZE_RATIO} times as large as it is"
+        )));
+    }
+    Ok(())
 }
 
 /// Replaces the compressed tar stream at `path` with the complete list.

@@ -79,6 +79,22 @@ fn a_layer_must_match_its_diff_id() {
 }
 
 #[test]
+fn an_index_may_not_be_much_larger_than_its_layer() {
+    let mut content = vec![0; 16 << 10];
+    StdRng::seed_from_u64(1).fill(&mut content[..]);
+    let mut archive = tar::Builder::new(Vec::new());
+    for number in 0..200 {
+        content[0] = number;
+        let mut header = tar::Header::new_gnu();
+        header.set_size(content.len() as u64);
+        archive.append_data(&mut header, number.to_string(), &content[..]).unwrap();
+    }
+    let layer = archive.into_inner().unwrap();
+    let error = index_of(&zstd::encode_all(&layer[..], 1).unwrap(), &digest(&layer)).err().unwrap();
+    assert!(error.to_string().contains("more than 4 times"), "{error}");
+}
+
+#[test]
 fn a_list_with_too_many_files_is_refused() {
     let table = [&[0][..], &u32::MAX.to_le_bytes()].concat();
     let list = [&MAGIC[..], &zstd::encode_all(&table[..], 1).unwrap()].concat();
