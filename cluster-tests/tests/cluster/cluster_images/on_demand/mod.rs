@@ -8,6 +8,7 @@ use test_networks::alone;
 
 use super::support::json_of;
 use crate::builds::harness::{BASE, build, options, start};
+use crate::oci::rootless::Dev;
 use crate::steps::step;
 
 const ON_DEMAND: &str = "--image-loading=on-demand";
@@ -71,6 +72,18 @@ fn features_work_on_demand_or_unpack_the_image() {
         ] {
             check(&start_one(&[ON_DEMAND, "--allow-nesting"]).await, call).await;
         }
+    });
+}
+
+#[test]
+#[ignore = "needs root, crun, newuidmap, iproute2, docker-registry, umoci, cc, attr, setcap, busybox and jq"]
+fn an_agent_without_root_unpacks_the_image() {
+    alone(async || {
+        let mut dev = Dev::prepare("nobody:200000:65536").await;
+        dev.start(&["--nodes=1", "--agents=1"]).await;
+        check(&dev.cluster, &["import_varied", "0"]).await;
+        check(&dev.cluster, &["is_unpacked_whole", "root"]).await;
+        dev.end().await;
     });
 }
 
