@@ -66,7 +66,8 @@ class Agent:
         finally:
             process.terminate()
             process.wait()
-            run(["rm", "-rf", "--one-file-system", str(agent.directory)])
+            # Fifty images have half a million files.
+            subprocess.run(["rm", "-rf", "--one-file-system", agent.directory], check=True, timeout=900)
 
     def flags(self, tag: object) -> list[str]:
         return [f"--image={image(tag)}", f"--pool={self.name}", "--memory=1GiB", "--cpu=2"]
