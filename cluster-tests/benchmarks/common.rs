@@ -81,6 +81,14 @@ pub fn rank(values: &mut [f64], share: f64) -> f64 {
     quantile(values, share)
 }
 
+/// The median and the range of the ratios of values that were measured in turns.
+pub fn ratios(numerators: &[f64], denominators: &[f64]) -> String {
+    let mut ratios: Vec<_> =
+        numerators.iter().zip(denominators).map(|(above, below)| above / below).collect();
+    let [median, least, most] = [0.5, 0.0, 1.0].map(|share| rank(&mut ratios, share));
+    format!("{median:.2} ({least:.2}–{most:.2})")
+}
+
 /// A progress bar for a measurement that begins by starting a cluster.
 pub fn progress_bar(steps: u64) -> ProgressBar {
     let style = ProgressStyle::with_template("{bar:30} {human_pos}/{human_len} {elapsed} {msg}")

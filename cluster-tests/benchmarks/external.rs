@@ -147,20 +147,22 @@ pub const EXTERNAL: &[External] = &[
     External {
         name: "saves",
         about: "Measure suspends and resumes of a container with saved memory",
-        details: "Needs root, loop devices, criu, crun, nft, iproute2 and busybox.\n\n\
+        details: "Other binaries take turns with the measured one. The variables ROUNDS (7) and MIB (512) set the size. \
+            Needs root, loop devices, criu, crun, nft, iproute2, busybox, and Python with the pinned packages.\n\n\
             Example: .ci/run --with vms cargo measure saves",
-        runner: Runner::ClusterTest("measure_save_and_resume_latency"),
+        runner: Runner::Python("containers/saves.py", "OTHER_BINARY"),
     },
     External {
         name: "slow-networks",
         about: "Measure a secured cluster on a network with delays, rate limits and queues",
         details: "\
-Parts [default: all, in about 4 minutes]:
+Parts [default: all, in about 10 minutes]:
   agent      Round trips to the agent, for E2B's commands and files
   nodes      Round trips between control nodes, for a preview and an SSH login
   uploads    cp, E2B and SSH on a long link, relative to OpenSSH
   fairness   The slowdown of another user's command while downloads fill the nodes' links
   elections  New Raft terms during such downloads
+  busy-cpus  Pulls of images against plain copies, while the CPUs are overloaded ten times
 
 Needs root, crun, busybox-static, iproute2, OpenSSH's client and server, and Python with the pinned packages.
 
@@ -181,6 +183,14 @@ Example: .ci/run --with network cargo measure slow-networks fairness elections",
         details: "`-- --help` lists the flags.\n\n\
             Example: cargo measure state-machine --entries 1000000 --live 100000 --agents 10000",
         runner: Runner::Bench("sandkeeper-statemachine", "core"),
+    },
+    External {
+        name: "streams",
+        about: "Measure the CPU time of a command's output and input against five plain relays",
+        details: "Other binaries take turns with the measured one. The variables ROUNDS (7) and MIB (2048) set the size. \
+            Needs root, loop devices, crun, nft, iproute2, busybox, and Python with the pinned packages.\n\n\
+            Example: .ci/run --with containers cargo measure streams",
+        runner: Runner::Python("containers/streams.py", "OTHER_BINARY"),
     },
     External {
         name: "templates",

@@ -15,8 +15,10 @@ use sandkeeper_client::{Client, ExecEvent, ExecTask, v1};
 use test_containerd::{Archive, BUSYBOX, Containerd};
 
 use self::commands::{Programs, STREAM_MIB};
-use crate::common::{create, new_table, rank};
+use crate::common::{create, new_table, rank, ratios};
 
+/// Fewer streams would say little about their range.
+const LEAST_STREAMS: usize = 5;
 /// The rounds that do not count, because they fill caches.
 const WARM_UP: usize = 2;
 
@@ -72,15 +74,15 @@ pub async fn run(args: Args) -> anyhow::Result<()> {
         );
     }
     let execs = programs.execs(rounds)?;
-    let streams = programs.streams(rounds.div_ceil(10))?;
-    let mut table = new_table(["Command", "p50 ms", "p90 ms", "ctr p50 ms", "ctr p90 ms", "Speedup at p50"]);
+    let streams = programs.streams(rounds.div_ceil(10).max(LEAST_STREAMS))?;
+    let mut table = new_table(["Command", "p50 ms", "p90 ms", "ctr p50 ms", "ctr p90 ms", "Speedup (range)"]);
     let streaming = format!("Streaming {STREAM_MIB} MiB");
     for (name, (ours, theirs)) in [("Exec", execs), (streaming.as_str(), streams)] {
-        let (ours, theirs) = (percentiles(&ours), percentiles(&theirs));
+        let speedup = ratios(&millis(&theirs), &millis(&ours));
+        let ours = percentiles(&ours);
+        let theirs = percentiles(&theirs);
         let cells = [ours[0], ours[1], theirs[0], theirs[1]].map(|millis| format!("{millis:.1}"));
-        table.add_row(
-            [name.to_owned()].into_iter().chain(cells).chain([format!("{:.2}", theirs[0] / ours[0])]),
-        );
+        table.add_row([name.to_owned()].into_iter().chain(cells).chain([speedup]));
     }
     println!("{table}\n");
 
@@ -108,8 +110,13 @@ pub async fn run(args: Args) -> anyhow::Result<()> {
 
 /// The 50th and 90th percentiles in milliseconds, without the warm-up.
 fn percentiles(times: &[Duration]) -> [f64; 2] {
-    let mut millis: Vec<_> = times[WARM_UP..].iter().map(|time| time.as_secs_f64() * 1e3).collect();
+    let mut millis = millis(times);
     [0.5, 0.9].map(|share| rank(&mut millis, share))
+}
+
+/// The times in milliseconds, without the warm-up.
+fn millis(times: &[Duration]) -> Vec<f64> {
+    times[WARM_UP..].iter().map(|time| time.as_secs_f64() * 1e3).collect()
 }
 
 /// A container that only sleeps.

@@ -53,6 +53,11 @@ impl Report {
         self.events.push(row);
     }
 
+    /// How long the last event took.
+    pub fn last_seconds(&self) -> f64 {
+        self.events.last().map_or(0.0, |row| row.seconds)
+    }
+
     /// Adds a violation, and prints it at once.
     pub fn add_violation(&mut self, violation: String) {
         eprintln!("{violation}");

@@ -1,6 +1,7 @@
 //! The cluster under test: three secured control nodes with default settings, simulated agents and a gateway.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
 use std::time::Duration;
 
 use anyhow::Context;
@@ -54,7 +55,11 @@ pub struct Rig {
 
 impl Rig {
     /// Starts the control nodes and the gateway, but no agent.
-    pub async fn start(agents_per_process: u64, sandboxes_per_agent: u64) -> anyhow::Result<Self> {
+    pub async fn start(
+        binary: &Path,
+        agents_per_process: u64,
+        sandboxes_per_agent: u64,
+    ) -> anyhow::Result<Self> {
         let slots = 2 * sandboxes_per_agent + 64;
         let process = |number: u64| {
             let zone = if number == 0 { PROBE_ZONE } else { "b" };
@@ -72,6 +77,7 @@ impl Rig {
             ..ClusterOptions::default()
         };
         let mut cluster = Cluster::prepare(options).await;
+        cluster.set_binary(binary);
         for node in 0..cluster.nodes.len() {
             cluster.start_node(node);
         }

@@ -56,14 +56,12 @@ pub async fn measure(args: &Args, section: &mut Section, progress: &Progress) ->
     let others: &[&str] = &["create", "scheduler", "batching scheduler", "put"];
     let mut rows = Vec::new();
     for callers in ALL {
-        let Some(mine) = measured.mine("create", *callers) else { continue };
-        let times = |work: &str| {
-            let other = measured.other(work, *callers);
-            other.map_or_else(String::new, |other| format!("{:.1}", mine.per_second / other.per_second))
-        };
+        let times = |work: &str| measured.ratio("create", work, *callers).unwrap_or_default();
         rows.push([vec![callers.to_string()], others.iter().copied().map(times).collect()].concat());
     }
-    section.paragraph("Sandkeeper's create throughput divided by the throughput of each etcd workload:");
+    section.paragraph(
+        "Sandkeeper's create throughput divided by the throughput of each etcd workload, with its range:",
+    );
     section.table(&["Clients", "create", "scheduler", "batching scheduler", "put"], rows);
     measured.add_costs(section, &[("create", 1), ("create", 64), ("create, plain calls", 64)]);
     Ok(())

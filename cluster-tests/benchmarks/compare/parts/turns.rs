@@ -1,8 +1,11 @@
 //! Runs the systems in turns on new clusters, so that machine drift affects all equally.
 
+use std::collections::BTreeMap;
+
 use cluster_tests::{Cluster, Process};
 use sandkeeper_load::{DEFAULT_BATCH, Found, Load, Meter, Row, Summary, Work};
 
+use crate::common::ratios;
 use crate::compare::args::{Args, warm_up};
 use crate::compare::etcd::{Etcd, EtcdWork};
 use crate::compare::nomad::{Nomad, NomadWork};
@@ -93,6 +96,18 @@ pub struct Measured {
     pub theirs: Vec<Summary>,
     /// Nomad's results.
     pub nomad: Vec<Summary>,
+    our_rates: Rates,
+    their_rates: Rates,
+}
+
+/// The operations per second of each round, by workload and number of callers.
+type Rates = BTreeMap<(String, u16), Vec<f64>>;
+
+/// The rounds of one system.
+#[derive(Default)]
+struct Rounds {
+    rows: Vec<Row>,
+    rates: Rates,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -110,7 +125,9 @@ pub async fn in_turns(
     theirs: &[Cell<EtcdWork>],
     jobs: &[Cell<NomadWork>],
 ) -> anyhow::Result<Measured> {
-    let (mut our_rows, mut their_rows, mut nomad_rows) = (Vec::new(), Vec::new(), Vec::new());
+    let mut our_rows = Rounds::default();
+    let mut their_rows = Rounds::default();
+    let mut nomad_rows = Rounds::default();
     let hot = ours.iter().any(|cell| matches!(cell.work, OurWork::HotAgent(_)));
     let mut fleets = vec![Fleet::of(AGENTS)];
     fleets.extend((0..HOT_AGENTS).filter(|_| hot).map(|number| Fleet { agents: 1, pool: hot_pool(number) }));
@@ -143,8 +160,14 @@ pub async fn in_turns(
             }
         }
     }
-    let summaries = |rows: Vec<Row>| rows.iter().map(Row::summary).collect();
-    Ok(Measured { ours: summaries(our_rows), theirs: summaries(their_rows), nomad: summaries(nomad_rows) })
+    let summaries = |rounds: &Rounds| rounds.rows.iter().map(Row::summary).collect();
+    Ok(Measured {
+        ours: summaries(&our_rows),
+        theirs: summaries(&their_rows),
+        nomad: summaries(&nomad_rows),
+        our_rates: our_rows.rates,
+        their_rates: their_rows.rates,
+    })
 }
 
 fn loads<'a, W>(args: Args, cells: &'a [Cell<W>]) -> impl Iterator<Item = (&'a Cell<W>, Load)> {
@@ -154,7 +177,8 @@ fn loads<'a, W>(args: Args, cells: &'a [Cell<W>]) -> impl Iterator<Item = (&'a C
     cells.iter().flat_map(each)
 }
 
-fn note(rows: &mut Vec<Row>, work: &str, callers: u16, found: Found) {
+fn note(Rounds { rows, rates }: &mut Rounds, work: &str, callers: u16, found: Found) {
+    rates.entry((work.to_owned(), callers)).or_default().push(found.done as f64 / found.took.as_secs_f64());
     match rows.iter_mut().find(|row| row.is(work, callers)) {
         Some(row) => row.add(found),
         None => rows.push(Row::new(work, callers, found)),
@@ -170,6 +194,12 @@ impl Measured {
     /// etcd's row.
     pub fn other(&self, work: &str, callers: u16) -> Option<&Summary> {
         find(&self.theirs, work, callers)
+    }
+
+    /// Sandkeeper's rate divided by etcd's in the same round: the median and the range.
+    pub fn ratio(&self, ours: &str, theirs: &str, callers: u16) -> Option<String> {
+        let ours = self.our_rates.get(&(ours.to_owned(), callers))?;
+        Some(ratios(ours, self.their_rates.get(&(theirs.to_owned(), callers))?))
     }
 
     /// Nomad's row.

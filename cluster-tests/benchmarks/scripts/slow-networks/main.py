@@ -8,6 +8,7 @@ import argparse
 import os
 import sys
 
+import busy_cpus
 import congestion
 import isolation
 import round_trips
@@ -21,6 +22,7 @@ PARTS = {
     # This part comes first, because earlier downloads could slow its idle baseline.
     "fairness": congestion.fairness,
     "elections": congestion.elections,
+    "busy-cpus": busy_cpus.pulls,
 }
 
 

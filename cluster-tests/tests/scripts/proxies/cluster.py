@@ -39,7 +39,7 @@ def run(command: Sequence[str], stdin: bytes = b"") -> str:
     return done.stdout.decode()
 
 
-def eventually(what: str, condition: Callable[[], object], timeout: float = 60) -> None:
+def eventually(what: str, condition: Callable[[], object], timeout: float = 60, pause: float = 0.2) -> None:
     deadline = time.monotonic() + timeout
     while True:
         error = None
@@ -50,7 +50,7 @@ def eventually(what: str, condition: Callable[[], object], timeout: float = 60) 
             error = failure
         if time.monotonic() > deadline:
             raise TimeoutError(f"timed out waiting for {what}") from error
-        time.sleep(0.2)
+        time.sleep(pause)
 
 
 class Cluster:

@@ -2,14 +2,15 @@
 
 import hashlib
 import json
+import os
 import platform
 import shutil
 import subprocess
 from pathlib import Path
 
 
-def build(directory: Path) -> str:
-    """Returns the path of an archive in the format of `docker save`."""
+def build(directory: Path, random_bytes: int = 0) -> str:
+    """Returns the path of an archive in the format of `docker save`. It can have a file of random data."""
     root = directory / "root"
     for name in ("bin", "etc", "root", "tmp"):
         (root / name).mkdir(parents=True)
@@ -21,6 +22,8 @@ def build(directory: Path) -> str:
     (root / "bin/bash").chmod(0o755)
     (root / "etc/passwd").write_text("root:x:0:0:root:/root:/bin/sh\n")
     (root / "etc/group").write_text("root:x:0:\n")
+    if random_bytes:
+        (root / "random").write_bytes(os.urandom(random_bytes))
 
     saved = directory / "saved"
     saved.mkdir()
