@@ -1,9 +1,11 @@
 //! Probes this node's link, and sets the rate of bulk data from its delay.
 
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures::StreamExt;
+use futures::future::join;
 use futures::stream::FuturesUnordered;
 use sandkeeper_control_consensus::raft::RaftNode;
 use sandkeeper_control_ingress::pacing::{Governor, Pacer, Probe};
@@ -34,6 +36,8 @@ enum Path {
 /// The handles that a node needs to probe its network link and pace bulk data.
 pub(crate) struct Link {
     pub(crate) raft: RaftNode,
+    /// Where the peer port listens. The advertised address may lead over the link. `None` in the simulator.
+    pub(crate) own_address: Option<SocketAddr>,
     pub(crate) sessions: Sessions,
     pub(crate) pacer: Pacer,
     pub(crate) metrics: Arc<Metrics>,
@@ -51,9 +55,14 @@ impl Link {
             let chosen = Instant::now();
             while chosen.elapsed() < PATHS_LIFETIME {
                 let began = Instant::now();
-                let probes = self.round(&paths, &governor, is_idle).await;
+                let (probes, local) =
+                    join(self.round(&paths, &governor, is_idle), self.probe_itself(&paths)).await;
+                if let Some(round_trip) = local {
+                    governor.add_local(round_trip);
+                }
                 let rate = governor.update(Instant::now(), &probes, self.pacer.take_bytes());
                 self.pacer.limit(rate);
+                self.pacer.expect_cpu_delay(governor.cpu_delay());
                 self.metrics.bulk_rate_limit.set(rate.map_or(0, u64::cast_signed));
                 sleep_until(began + if paths.is_empty() { PATHS_LIFETIME } else { INTERVAL }).await;
                 is_idle = timeout(IDLE_INTERVAL, self.pacer.moved()).await.is_err();
@@ -75,7 +84,10 @@ impl Link {
                     session.remote.is_some_and(|remote| is_remote(&remote.ip().to_canonical().to_string()));
                 is_far && session.spec.host != own_host && session.responds_to_pings()
             });
-            paths.extend(agents.take(PATHS - paths.len()).map(Path::Agent));
+            let mut agents = Vec::from_iter(agents);
+            // A busy agent responds late on any link.
+            agents.sort_by_cached_key(|session| session.is_busy());
+            paths.extend(agents.into_iter().take(PATHS - paths.len()).map(Path::Agent));
         }
         if matches!(paths[..], [Path::Agent(_)]) { Vec::new() } else { paths }
     }
@@ -105,6 +117,14 @@ impl Link {
                 deadline = deadline.min(Instant::now() + FURTHER_WAIT);
             }
         }
+    }
+
+    /// The round trip of the same probe without the link. It is needed only beside those of other `paths`.
+    async fn probe_itself(&self, paths: &[Path]) -> Option<Duration> {
+        let address = self.own_address.filter(|_| !paths.is_empty())?;
+        // Linux connects an unspecified address to loopback.
+        let path = Path::Member { id: self.raft.local().node_id, address: address.to_string() };
+        Some(timeout(ROUND_TIMEOUT, self.probe(&path)).await.ok()??.round_trip)
     }
 
     /// `None`: the other end has refused it.

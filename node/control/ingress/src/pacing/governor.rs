@@ -3,6 +3,9 @@
 //! As in LEDBAT (RFC 6817), the queue on a path is its round trip less its shortest one. The queue on this node's own link is
 //! part of every path, so it is at most the shortest of them. While it stands, the link is full, and the throughput is its
 //! capacity. The rate drops until the queue has drained, and then returns to that capacity and beyond, as in CUBIC.
+//!
+//! Waiting for a CPU lengthens a round trip too. Probes that never leave this machine show by how much, and that much is
+//! not taken for a queue.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -13,6 +16,8 @@ use tokio::time::Instant;
 const TOLERANCE: Duration = Duration::from_millis(20);
 /// A queue counts once so many rounds in a row have seen it, because a busy CPU delays single ones.
 const CONFIRMING_ROUNDS: u32 = 4;
+/// How many local round trips are remembered. A remote one rarely exceeds them all by chance.
+const LOCAL_PROBES: usize = 32;
 /// While a queue stands, the rate halves in this time.
 const HALVING: Duration = Duration::from_millis(200);
 /// The lowest rate, in bytes per second. Less throughput than this explains no queue.
@@ -85,6 +90,7 @@ impl Phase {
 #[derive(Default)]
 pub struct Governor {
     shortest: BTreeMap<String, Duration>,
+    local: VecDeque<Duration>,
     progress: VecDeque<Progress>,
     phase: Phase,
     rate: Option<f64>,
@@ -102,9 +108,23 @@ impl Governor {
 
     /// Whether a probe shows that there is no queue, so that the other probes of its round do not matter.
     pub fn is_clear(&self, probe: &Probe) -> bool {
+        let tolerated = TOLERANCE + self.cpu_delay();
         self.shortest
             .get(&probe.path)
-            .is_none_or(|shortest| probe.round_trip <= *shortest + *shortest / 8 + TOLERANCE)
+            .is_none_or(|shortest| probe.round_trip <= *shortest + *shortest / 8 + tolerated)
+    }
+
+    /// Takes the round trip of a probe that this node has sent to itself.
+    pub fn add_local(&mut self, round_trip: Duration) {
+        self.local.truncate(LOCAL_PROBES - 1);
+        self.local.push_front(round_trip);
+    }
+
+    /// How much busy CPUs may add to a round trip. The longest local one does not count, because any machine stalls once.
+    pub fn cpu_delay(&self) -> Duration {
+        let mut local = Vec::from_iter(self.local.iter().copied());
+        local.sort_unstable();
+        local.into_iter().nth_back(1).unwrap_or_default()
     }
 
     /// Takes a round of probes, and the bytes since the previous one. Returns the rate in bytes per second, if it is limited.
@@ -247,6 +267,33 @@ mod tests {
             let probe = Probe { path: String::new(), round_trip: Duration::from_millis(millis) };
             assert_eq!(governor.update(began + round * Duration::from_millis(40), &[probe], 1 << 20), None);
         }
+    }
+
+    /// Delays of 0 to 150 ms in no particular order, of which few are below the tolerance.
+    fn cpu_delay(draw: u64) -> Duration {
+        Duration::from_millis((draw * draw + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15) % 151)
+    }
+
+    #[test]
+    fn overloaded_cpus_cause_no_limit_unless_a_longer_queue_stands() {
+        let limited_rounds = |has_local_probes: bool, queue: Duration| {
+            let mut governor = Governor::default();
+            let mut now = Instant::now();
+            let probe = |round_trip| [Probe { path: String::new(), round_trip }];
+            governor.update(now, &probe(Duration::ZERO), 0);
+            let is_limited = |round: &u64| {
+                if has_local_probes {
+                    governor.add_local(cpu_delay(2 * round));
+                }
+                let round_trip = queue + cpu_delay(2 * round + 1);
+                now += round_trip;
+                governor.update(now, &probe(round_trip), 1 << 20).is_some()
+            };
+            (1..1_000).filter(is_limited).count()
+        };
+        assert!(limited_rounds(false, Duration::ZERO) > 0);
+        assert_eq!(limited_rounds(true, Duration::ZERO), 0);
+        assert!(limited_rounds(true, Duration::from_millis(200)) > 0);
     }
 
     #[test]

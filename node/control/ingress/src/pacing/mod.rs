@@ -18,8 +18,9 @@ use tokio::time::Instant;
 pub use self::governor::{Governor, Probe};
 pub use self::socket::Paced;
 
-/// How far a lane may catch up after a late timer.
+/// How far a lane may catch up after a late timer: on idle CPUs, and at most.
 const BURST: Duration = Duration::from_millis(4);
+const LONGEST_BURST: Duration = Duration::from_millis(100);
 /// The longest wait of a socket, which stays below the timeouts of pings. Very many sockets can exceed the rate.
 const LONGEST_WAIT: Duration = Duration::from_secs(1);
 
@@ -31,6 +32,7 @@ pub struct Pacer(Arc<Shared>);
 struct Shared {
     /// In bytes per second. 0: there is no limit.
     rate: AtomicU64,
+    cpu_delay: Mutex<Duration>,
     incoming: Lane,
     outgoing: Lane,
     moved: Notify,
@@ -54,6 +56,11 @@ impl Pacer {
     /// Sets the rate in bytes per second, or lifts the limit.
     pub fn limit(&self, rate: Option<u64>) {
         self.0.rate.store(rate.unwrap_or(0), Ordering::Relaxed);
+    }
+
+    /// Sets how late busy CPUs may wake a socket. It then catches up, or it would get only a part of the rate.
+    pub fn expect_cpu_delay(&self, delay: Duration) {
+        *self.0.cpu_delay.lock() = delay;
     }
 
     /// The current limit in bytes per second.
@@ -84,7 +91,8 @@ impl Pacer {
         }
         let cost = Duration::from_secs_f64(bytes as f64 / self.rate()? as f64);
         let now = Instant::now();
-        let earliest = now.checked_sub(BURST).unwrap_or(now);
+        let burst = (*self.0.cpu_delay.lock()).clamp(BURST, LONGEST_BURST);
+        let earliest = now.checked_sub(burst).unwrap_or(now);
         let mut paid_until = lane.paid_until.lock();
         *paid_until = Some((paid_until.unwrap_or(earliest).max(earliest) + cost).min(now + LONGEST_WAIT));
         *paid_until

@@ -61,7 +61,16 @@ impl<S: AsyncRead + Unpin> AsyncRead for Paced<S> {
         let this = self.get_mut();
         ready!(this.reads.poll_ready(cx));
         let before = into.filled().len();
-        ready!(Pin::new(&mut this.socket).poll_read(cx, into))?;
+        let socket = Pin::new(&mut this.socket);
+        if this.pacer.rate().is_some() && into.remaining() > QUANTUM {
+            // A larger read would open the receive window for a burst.
+            let mut quantum = ReadBuf::new(into.initialize_unfilled_to(QUANTUM));
+            ready!(socket.poll_read(cx, &mut quantum))?;
+            let count = quantum.filled().len();
+            into.advance(count);
+        } else {
+            ready!(socket.poll_read(cx, into))?;
+        }
         this.reads.count(&this.pacer, Direction::Incoming, into.filled().len() - before);
         Poll::Ready(Ok(()))
     }
@@ -125,10 +134,22 @@ mod tests {
     use std::time::Duration;
 
     use futures::future::join_all;
-    use tokio::io::{AsyncWriteExt, sink};
+    use tokio::io::{AsyncReadExt, AsyncWriteExt, repeat, sink};
     use tokio::time::sleep;
 
     use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_limit_splits_large_reads() {
+        let pacer = Pacer::default();
+        let mut socket = Paced::new(repeat(7), pacer.clone());
+        for (rate, expected) in [(None, 8 * QUANTUM), (Some(1 << 20), QUANTUM)] {
+            pacer.limit(rate);
+            let mut buffer = vec![0; 8 * QUANTUM];
+            assert_eq!(socket.read(&mut buffer).await.unwrap(), expected);
+            assert!(buffer[..expected].iter().all(|byte| *byte == 7));
+        }
+    }
 
     #[tokio::test(start_paused = true)]
     async fn bulk_sockets_share_the_rate_and_a_light_one_never_waits() {
