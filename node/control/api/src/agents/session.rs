@@ -13,13 +13,14 @@ use sandkeeper_failpoints::{Bug, planted};
 use sandkeeper_proto::v1::{self, agent_message, server_message};
 use sandkeeper_redaction::text::shorten;
 use tokio::sync::watch;
-use tokio::time::{MissedTickBehavior, interval};
+use tokio::time::{MissedTickBehavior, interval, sleep};
 use tonic::{Status, Streaming};
 use tracing::{debug, info, warn};
 
 use super::gate::AgentGate;
 use super::goodbye::{goodbye, goodbye_with_delay, older_ledger, superseded};
-use super::{egress_audit, pace, prefetch};
+use super::pace::{self, Pace};
+use super::{egress_audit, prefetch};
 
 /// The most trusted roots that are kept for an agent.
 const MAX_ROOTS: usize = 16;
@@ -45,7 +46,7 @@ pub(super) async fn run(session: Arc<Session>, mut inbound: Streaming<v1::AgentM
     template_images.mark_changed();
     let mut ticks = interval(pace::SHORTEST);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let mut sent_pace = pace::SHORTEST;
+    let mut pace = Pace::new(gate.lost_after);
     let mut sent_spares = spares(gate.sessions.count());
     // Create these once, because each wait registers in a list that all sessions share.
     let mut stopped = pin!(gate.stop.cancelled());
@@ -58,6 +59,7 @@ pub(super) async fn run(session: Arc<Session>, mut inbound: Streaming<v1::AgentM
             leading.refresh_worker(&session, &gate).is_some_and(|worker| worker.waits_for_outbox());
         // Check on each heartbeat, and on a timer only without one: wakeups are most of an idle session's cost.
         let mut check_is_due = false;
+        let leads = pace.is_slowed().then(|| leading.leads.clone());
         tokio::select! {
             () = &mut stopped => break Some(goodbye("this control node is shutting down", false)),
             () = &mut ended => break Some(superseded("a newer session of this agent has taken over")),
@@ -79,7 +81,7 @@ pub(super) async fn run(session: Arc<Session>, mut inbound: Streaming<v1::AgentM
                 if changed.is_err() {
                     break None;
                 }
-                send_members(&session, members.borrow_and_update().clone(), sent_pace, sent_spares);
+                send_members(&session, members.borrow_and_update().clone(), pace.interval(), sent_spares);
             }
             Ok(()) = template_images.changed() => {
                 prefetch::send(&session, &template_images.borrow_and_update(), &mut prefetched);
@@ -104,6 +106,7 @@ pub(super) async fn run(session: Arc<Session>, mut inbound: Streaming<v1::AgentM
                     break Some(rejection(&reason, &session, &gate));
                 }
             }
+            Some(()) = after_election(leads, &pace, &session) => check_is_due = true,
             _ = ticks.tick() => {
                 // Close the session before the agent counts as lost, even if TCP still looks alive.
                 if session.last_heard().elapsed() >= pace::session_timeout(gate.lost_after) {
@@ -113,30 +116,44 @@ pub(super) async fn run(session: Arc<Session>, mut inbound: Streaming<v1::AgentM
                 check_is_due = true;
             }
         }
-        if check_is_due {
-            let is_late_now = pace::is_late(sent_pace, session.last_heard().elapsed());
-            if is_late != is_late_now {
-                is_late = is_late_now;
+        let leads = leading.refresh_worker(&session, &gate).is_some();
+        if check_is_due || pace.is_outdated(leads) {
+            let agents = gate.sessions.count();
+            if pace.update(agents, leads) || spares(agents) != sent_spares {
+                sent_spares = spares(agents);
+                send_members(&session, members.borrow().clone(), pace.interval(), sent_spares);
+            }
+            if is_late != pace.is_late(session.last_heard().elapsed()) {
+                is_late = !is_late;
                 gate.knowledge.set_late(&session.spec.agent_id, reporter(&session), is_late);
             }
             if let Some(worker) = leading.refresh_worker(&session, &gate) {
                 worker.maintain(&gate.replica);
             }
-            let agents = gate.sessions.count();
-            let pace = pace::pace(agents, gate.lost_after);
-            if pace::is_worth_sending(sent_pace, pace) || spares(agents) != sent_spares {
-                sent_pace = pace;
-                sent_spares = spares(agents);
-                send_members(&session, members.borrow().clone(), sent_pace, sent_spares);
-            }
-            ticks.reset_after(pace::next_check(sent_pace, session.last_heard().elapsed(), gate.lost_after));
+            ticks.reset_after(pace.next_check(session.last_heard().elapsed()));
         }
     };
+    end(&session, &gate, !reported_images.is_empty(), last_message);
+}
+
+/// Returns when a node that was just elected would hear the agent's next heartbeat, had it not asked for fewer as a
+/// follower. That spreads the work of a new leader over one interval.
+async fn after_election(
+    leads: Option<watch::Receiver<Option<LeaderTerm>>>,
+    pace: &Pace,
+    session: &Session,
+) -> Option<()> {
+    leads?.changed().await.ok()?;
+    sleep(pace.until_leaders_heartbeat(session.last_heard().elapsed())).await;
+    Some(())
+}
+
+fn end(session: &Session, gate: &AgentGate, has_images: bool, last_message: Option<v1::ServerMessage>) {
     info!(agent = %session.spec.agent_id, connection = %session.connection_id, "agent session ended");
-    gate.knowledge.disconnect(&session.spec.agent_id, reporter(&session));
+    gate.knowledge.disconnect(&session.spec.agent_id, reporter(session));
     gate.sessions.unsent.session_ended(&session.spec.agent_id, gate.replica.revision());
-    if !reported_images.is_empty() {
-        gate.knowledge.forget_images(&session.spec.agent_id, reporter(&session));
+    if has_images {
+        gate.knowledge.forget_images(&session.spec.agent_id, reporter(session));
     }
     if let Some(last_message) = last_message {
         // If the outbox is full, the agent only sees the stream end.
