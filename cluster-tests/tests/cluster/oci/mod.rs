@@ -14,8 +14,8 @@ mod options;
 pub mod reboot;
 pub mod rootless;
 pub mod saved;
+mod saved_pages;
 mod saved_programs;
-mod saved_speed;
 mod shown_limits;
 mod supervisor;
 

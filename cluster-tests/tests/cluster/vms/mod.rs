@@ -1,6 +1,6 @@
 //! Sandboxes that are virtual machines.
 
-mod counter;
+pub mod counter;
 mod crashes;
 mod dev;
 mod disks;
@@ -9,5 +9,5 @@ mod engines;
 mod full_disks;
 mod hardware;
 pub mod harness;
-mod saving;
+pub mod saving;
 mod speed;

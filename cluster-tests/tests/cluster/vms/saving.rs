@@ -18,7 +18,7 @@ fn agent_of(cluster: &Cluster, sandbox: &v1::Sandbox) -> usize {
 }
 
 /// Overwrites a block of the memory image in an agent's cached copy of a machine volume.
-fn damage_memory(data_dir: &Path, volume: &str) {
+pub fn damage_memory(data_dir: &Path, volume: &str) {
     let records = fs::read_dir(data_dir.join("volumes/copies")).unwrap().map(|entry| entry.unwrap().path());
     let mut records = records.filter(|path| fs::read_to_string(path).is_ok_and(|text| text.contains(volume)));
     let image = records.next().unwrap().with_extension("img");

@@ -187,7 +187,7 @@ pub struct Hook {
     pub timeout: Option<u32>,
 }
 
-/// How a container continues from saved memory. CRIU's files are in the sandbox's directory.
+/// How a container continues from saved memory. The agent serves CRIU's files.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Restore {
     /// CRIU's path.

@@ -20,8 +20,10 @@ use crate::container_spec::{ContainerSpec, Restore};
 use crate::watch::required;
 use crate::{RESUME, SandboxDir, StageError};
 
-/// The directory with CRIU's decrypted files, in the sandbox's directory.
+/// The directory with CRIU's decrypted files other than pages, in the sandbox's directory.
 pub const FILES: &str = "criu";
+/// The socket in that directory at which the agent serves all of CRIU's files.
+pub const SOCKET: &str = "streamer-serve.sock";
 /// CRIU's log there.
 pub const LOG: &str = "criu.log";
 /// This file exists there until the memory image is consumed or the restore is cancelled.
@@ -63,11 +65,12 @@ pub(super) fn prepare(
     command
         .env_clear()
         .env("SPEC", dir.spec())
-        .args(["restore", "--restore-detached"])
+        // The full path could be too long for the address of a socket.
+        .current_dir(&files)
+        .args(["restore", "--restore-detached", "--stream", "--images-dir=."])
         .args(&restore.arguments);
     for (option, path) in [
-        ("--images-dir", files.as_path()),
-        ("--log-file", &dir.path().join(LOG)),
+        ("--log-file", dir.path().join(LOG).as_path()),
         ("--pidfile", pid_file),
         ("--root", &container.rootfs),
         ("--action-script", &hook),
@@ -107,6 +110,7 @@ pub(crate) fn resume(spec: &Path) -> Result<(), StageError> {
     let spec = required(dir.read_spec(), "spec.json")?;
     let restore = spec.container.as_ref().and_then(|container| container.restore.as_ref());
     let restore = required(Ok(restore), "the restore in spec.json")?;
+    check_server(&dir).map_err(StageError::context("the agent has stopped sending the saved memory"))?;
     let failed = || StageError::context("cannot rename the restored container");
     let pid = std::env::var("CRTOOLS_INIT_PID").map_err(io::Error::other).map_err(failed())?;
     set_names(&pid, &spec.sandbox.name).map_err(failed())?;
@@ -115,6 +119,12 @@ pub(crate) fn resume(spec: &Path) -> Result<(), StageError> {
     files::remove(&restore.memory_image)?;
     files::sync_dir(restore.memory_image.parent().unwrap_or(Path::new("/")))?;
     replace_files(&pid, restore).map_err(failed())
+}
+
+/// Fails if the agent has died or failed. CRIU may then have taken a part of a file for all of it.
+fn check_server(dir: &SandboxDir) -> io::Result<()> {
+    let files = File::open(dir.path().join(FILES))?;
+    UnixStream::connect(format!("/proc/self/fd/{}/{SOCKET}", files.as_raw_fd())).map(drop)
 }
 
 fn set_names(pid: &str, name: &str) -> io::Result<()> {

@@ -1,3 +1,7 @@
+use std::io::{Cursor, Seek as _, SeekFrom};
+
+use aws_lc_rs::rand::{SecureRandom, SystemRandom};
+
 use super::*;
 
 fn image_of(stream: &[u8]) -> (Vec<u8>, Key) {
@@ -28,6 +32,44 @@ fn streams_round_trip_with_a_new_key_each() {
     assert!(!image.windows(6).any(|window| window == b"secret"));
     assert_damaged(&image, &other);
     assert_eq!(format!("{key:?}"), "Key(..)");
+}
+
+#[test]
+fn a_reserved_chunk_is_written_later_and_seeks_find_every_part() {
+    let mut data = vec![0; 3 * CHUNK_BYTES + 4096];
+    SystemRandom::new().fill(&mut data).unwrap();
+    let mut image = Cursor::new(Vec::new());
+    let mut writer = Writer::new(&mut image).unwrap();
+    let mut stream = Vec::new();
+    let mut parts = Vec::new();
+    for (mark, length) in [(1, 100), (2, data.len()), (3, CHUNK_BYTES), (4, 0), (5, 2 * CHUNK_BYTES)] {
+        let reserved = writer.reserve().unwrap();
+        assert_eq!(writer.copy(&data[..length], |_| ()).unwrap(), length as u64);
+        writer.fill(reserved, &[mark; RESERVED_BYTES]).unwrap();
+        stream.extend([mark; RESERVED_BYTES]);
+        parts.push((mark, stream.len() as u64, length));
+        stream.extend(&data[..length]);
+    }
+    let key = writer.finish().unwrap();
+    assert!(stream_of(image.get_ref(), &key).unwrap() == stream);
+
+    image.rewind().unwrap();
+    let mut reader = Reader::new(image, &key).unwrap();
+    for (mark, start, length) in &parts {
+        let mut header = [0; RESERVED_BYTES];
+        reader.read_exact(&mut header).unwrap();
+        assert_eq!(header, [*mark; RESERVED_BYTES]);
+        assert_eq!(reader.seek(SeekFrom::Current(*length as i64)).unwrap(), start + *length as u64);
+    }
+    assert_eq!(reader.read(&mut [0]).unwrap(), 0);
+    for (_, start, length) in parts.into_iter().rev() {
+        let mut part = vec![0; length];
+        reader.seek(SeekFrom::Start(start)).unwrap();
+        reader.read_exact(&mut part).unwrap();
+        assert!(part == data[..length]);
+    }
+    let beyond = reader.seek(SeekFrom::Start(stream.len() as u64 + 1)).unwrap_err();
+    assert!(matches!(ReadError::from_reader(beyond), ReadError::Damaged(_)));
 }
 
 #[test]

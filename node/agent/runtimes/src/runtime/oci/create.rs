@@ -141,7 +141,7 @@ impl Containers {
             self.prepare(sandbox, &inputs, &layers, &mounted, &first, kept),
             guards.attach(sandbox)
         );
-        let mut spec = spec?;
+        let (mut spec, server) = spec?;
         attached.map_err(StartError::here)?;
         guards.networks.connect(sandbox).await.map_err(StartError::here)?;
         if let Some(network) = spec.network.clone().filter(|_| sandbox.saves_memory())
@@ -178,7 +178,9 @@ impl Containers {
             }
             Ok::<_, StartError>(start)
         };
-        let start = Box::pin(holding_briefly(turn, starting)).await?;
+        let started = Box::pin(holding_briefly(turn, starting)).await;
+        let start = started.map_err(|error| memory::cause_of_failure(server.as_ref(), error))?;
+        drop(server);
         // A nesting container's wider filter must never be reused for others.
         if !sandbox.nesting() && sandbox.restore.is_none() {
             self.remember_seccomp(guards.dir(id)).await;
@@ -186,7 +188,7 @@ impl Containers {
         Ok(start.watch(shims, id, first)?)
     }
 
-    /// Creates all files of the container, and returns its shim's configuration.
+    /// Creates all files of the container, and returns its shim's configuration, and the server of a restore.
     async fn prepare(
         &self,
         sandbox: &SandboxSpec,
@@ -195,7 +197,7 @@ impl Containers {
         mounted: &[Layers],
         first: &Instructions,
         kept: Option<&Arc<StoredLayer>>,
-    ) -> Result<ShimSpec, StartError> {
+    ) -> Result<(ShimSpec, Option<memory::Server>), StartError> {
         let guards = &self.shims.guards;
         let id = &sandbox.sandbox_id;
         let image = &inputs.image;
@@ -262,9 +264,9 @@ impl Containers {
             log_bytes: self.config.log_bytes,
             shown: self.affinities.assign(&self.shims, sandbox).await?,
         };
-        Box::pin(self.write_config(sandbox, inputs, mounted, &mut container, &groups)).await?;
+        let server = Box::pin(self.write_config(sandbox, inputs, mounted, &mut container, &groups)).await?;
         container.unpacked_layers = container.overlay.lower.drain(..unpacked).collect();
-        Ok(self.shim_spec(sandbox, container, network.namespace, groups))
+        Ok((self.shim_spec(sandbox, container, network.namespace, groups), server))
     }
 
     /// Writes the OCI spec, and completes `container` with what the shim does for it.
@@ -275,7 +277,7 @@ impl Containers {
         mounted: &[Layers],
         container: &mut ContainerSpec,
         groups: &[Group],
-    ) -> Result<(), StartError> {
+    ) -> Result<Option<memory::Server>, StartError> {
         let dir = self.shims.guards.dir(&sandbox.sandbox_id);
         let mut config = self.config_json(sandbox, inputs, container, groups).await?;
         self.add_image_mounts(sandbox, mounted, container, &mut config).await?;
@@ -297,16 +299,19 @@ impl Containers {
         if let Some(devices) = &devices {
             devices.add_nodes(&mut config);
         }
-        if sandbox.saves_memory() {
-            Box::pin(self.prepare_memory(sandbox, inputs, container, &config, &environment, groups)).await?;
-        }
+        let server = if sandbox.saves_memory() {
+            Box::pin(self.prepare_memory(sandbox, inputs, container, &config, &environment, groups)).await?
+        } else {
+            None
+        };
         let path = dir.oci_config();
         let checked = container.clone();
         blocking(move || {
             check_mount_points(&config, &checked)?;
             Ok::<_, StartError>(fs::write(&path, config.to_string()).map_err(FileFault::of("write", &path))?)
         })
-        .await
+        .await?;
+        Ok(server)
     }
 
     fn shim_spec(

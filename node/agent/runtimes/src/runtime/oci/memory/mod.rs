@@ -17,6 +17,7 @@ mod mounts;
 mod restore;
 mod save;
 mod sockets;
+mod streaming;
 
 use std::collections::BTreeMap;
 use std::io;
@@ -35,7 +36,9 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::Semaphore;
 
 pub use self::criu::{CRIU_ADVICE, check_criu};
+pub(super) use self::restore::cause_of_failure;
 pub(super) use self::sockets::{disable_multipath, in_network_of};
+pub(super) use self::streaming::Server;
 use super::Containers;
 use crate::runtime::RuntimeFault;
 use crate::runtime::child_workload::Shims;
@@ -47,7 +50,7 @@ const MEMORY_IMAGE: &str = "memory.img";
 const MANIFEST_VERSION: u32 = 1;
 /// The name of the [`Manifest`] among CRIU's files.
 const MANIFEST: &str = "sandkeeper.json";
-/// The most saves and decryptions at once, for each CPU. See [`Saver::permits`].
+/// The most saves and restores at once, for each CPU. See [`Saver::permits`].
 const SAVES_PER_CPU: usize = 2;
 /// Marks the directory of a container that can be saved.
 const SAVEABLE: &str = "saveable";
@@ -93,7 +96,7 @@ pub(super) struct Saver {
     /// Names this host's CPU features and version of control groups. Only an agent that declares the same feature can
     /// restore what this one saves.
     machine_feature: String,
-    /// Bounds the saves and the decryptions. Each has a copy of a container's memory in the page cache.
+    /// Bounds the saves and the restores, each of which keeps a CPU and the disk busy.
     permits: Arc<Semaphore>,
 }
 
@@ -132,7 +135,7 @@ impl Containers {
             .ok_or_else(|| "saving memory needs an agent that was started with --allow-save-memory".into())
     }
 
-    /// Checks that the data directory can take this many more bytes of CRIU's files. The check blocks.
+    /// Checks that the data directory can take this many more bytes. The check blocks.
     fn space_check(&self) -> impl Fn(u64) -> io::Result<()> + Send + Sync + use<> {
         let store = self.images.for_builds();
         move |bytes| store.as_ref().map_or(Ok(()), |store| store.check_space_for_copy(bytes))

@@ -5,6 +5,7 @@ use std::fs::{self, DirBuilder, File};
 use std::io::{self, Write as _};
 use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use sandkeeper_agent_base::apparmor;
 use sandkeeper_agent_base::files::FileFault;
@@ -16,7 +17,7 @@ use sandkeeper_async::blocking;
 use sandkeeper_vm::memory::{Key, ReadError};
 use serde_json::Value;
 
-use super::{IDENTITY, MANIFEST, MEMORY_IMAGE, Manifest, SAVEABLE, SUPERVISOR, criu, image, mounts};
+use super::{IDENTITY, MANIFEST, MEMORY_IMAGE, Manifest, SAVEABLE, SUPERVISOR, Server, criu, image, mounts};
 use crate::runtime::RuntimeFault;
 use crate::runtime::container::inputs::Inputs;
 use crate::runtime::container::supervisor::program::MOUNT;
@@ -27,6 +28,7 @@ use crate::runtime::saved_container;
 
 impl Containers {
     /// Completes the description of a container with `--save-memory`. `environment` is that of its workload.
+    /// For a restore, returns the server of CRIU's files, which must live until the container has started.
     pub(in crate::runtime::oci) async fn prepare_memory(
         &self,
         sandbox: &SandboxSpec,
@@ -35,7 +37,7 @@ impl Containers {
         config: &Value,
         environment: &Value,
         groups: &[Group],
-    ) -> Result<(), StartError> {
+    ) -> Result<Option<Server>, StartError> {
         let saver = self.saver().map_err(StartError::here)?;
         let dir = self.shims.guards.dir(&sandbox.sandbox_id);
         let machine = inputs.machine.clone().ok_or("--save-memory needs a machine volume".to_owned())?;
@@ -46,7 +48,7 @@ impl Containers {
         }
         let mark = dir.path().join(SAVEABLE);
         blocking(move || fs::write(&mark, "").map_err(FileFault::of("create", &mark))).await?;
-        let Some(SavedMemory { key, .. }) = &sandbox.restore else { return Ok(()) };
+        let Some(SavedMemory { key, .. }) = &sandbox.restore else { return Ok(None) };
 
         let depth = self.own_group.as_ref().map_or(0, |own| own.iter().count() + 1);
         let of_groups = bundle::group_mounts(groups, depth);
@@ -56,13 +58,13 @@ impl Containers {
         let variables: String = variables.flat_map(|variable| [variable, "\0"]).collect();
         let key = Key::from_slice(key).expect("a key has 32 bytes");
         let program = saver.criu.clone();
-        let _permit = saver.permits.acquire().await;
+        let permit = Arc::clone(&saver.permits).acquire_owned().await.expect("the semaphore is never closed");
         let check = self.space_check();
         let prepared = blocking(move || {
             let files = dir.path().join(FILES);
             let memory_image = machine.join(MEMORY_IMAGE);
             DirBuilder::new().mode(0o700).create(&files)?;
-            image::open(&memory_image, &key, &files, check)?;
+            let pages = image::open(&memory_image, &key, &files, check)?;
             let manifest = Manifest::parse(&fs::read(files.join(MANIFEST))?)?;
             let empty = dir.path().join("empty");
             fs::create_dir(&empty)?;
@@ -71,18 +73,17 @@ impl Containers {
             if manifest.apparmor && !apparmor::has_container_profile() {
                 arguments.push("--lsm-profile=none:".to_owned());
             }
+            let server = Server::start(&files, pages, permit)?;
             let files = new_files(dir.path(), &manifest, &sources, &variables)?;
             File::create(dir.path().join(PENDING))?;
             let Manifest { output, connections, .. } = manifest;
-            Ok(Restore { program, arguments, output, connections, memory_image, files })
+            Ok((Restore { program, arguments, output, connections, memory_image, files }, server))
         });
-        container.restore = Some(prepared.await.map_err(|error: ReadError| match error {
-            ReadError::Damaged(_) => StartError::MemoryLost(error.to_string()),
-            error => StartError::Here(error.to_string()),
-        })?);
+        let (restore, server) = prepared.await.map_err(|error| unreadable(&error))?;
+        container.restore = Some(restore);
         // A restored supervisor starts no workload, so it sends no report.
         container.reports_start = false;
-        Ok(())
+        Ok(Some(server))
     }
 
     /// What a failed start means for saved memory. Another agent may restore memory that this one has not consumed.
@@ -101,12 +102,25 @@ impl Containers {
             Ok(match (has_shim, is_unconsumed) {
                 // The start has failed before the restore could begin.
                 (false, _) => error,
+                (true, true) if matches!(error, StartError::MemoryLost(_)) => error,
                 (true, true) => StartError::Here(format!("cannot restore the saved memory: {error}")),
                 (true, false) => StartError::MemoryConsumed(error.to_string()),
             })
         })
         .await
     }
+}
+
+fn unreadable(error: &ReadError) -> StartError {
+    match error {
+        ReadError::Damaged(_) => StartError::MemoryLost(error.to_string()),
+        _ => StartError::Here(error.to_string()),
+    }
+}
+
+/// The cause of a failed start. CRIU's error only follows from one of its `server`.
+pub(in crate::runtime::oci) fn cause_of_failure(server: Option<&Server>, error: StartError) -> StartError {
+    server.and_then(Server::error).map_or(error, unreadable)
 }
 
 /// The files in the sandbox's directory that replace those of the saved container. It keeps its edits to a file whose

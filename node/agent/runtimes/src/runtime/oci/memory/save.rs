@@ -19,9 +19,10 @@ use sandkeeper_async::blocking;
 use sandkeeper_volumes::Overflow;
 
 use super::dump::Dump;
+use super::image::NewImage;
+use super::streaming::{Captured, capture};
 use super::{
-    IDENTITY, MANIFEST, MANIFEST_VERSION, MEMORY_IMAGE, Manifest, SUPERVISOR, Saver, criu, image, mounts,
-    sockets,
+    IDENTITY, MANIFEST, MANIFEST_VERSION, MEMORY_IMAGE, Manifest, SUPERVISOR, Saver, criu, mounts, sockets,
 };
 use crate::runtime::oci::{Containers, FreezerLock};
 use crate::runtime::saved_container;
@@ -85,16 +86,16 @@ impl Containers {
             if container.restore.is_none() {
                 copy_files(&self.supervisors.path(&container.supervisor), &machine.join(SUPERVISOR))?;
             }
-            files::remove(&files).map_err(failed)?;
-            DirBuilder::new().mode(0o700).create(&files)?;
-            self.space_check()(private_bytes(spec)?)?;
-            let dumped = dump(saver, dir, spec, freezer, lock);
-            if dumped.as_ref().is_err_and(|error| error.kind() == ErrorKind::TimedOut) {
-                // CRIU has thawed the container, and was killed before it could freeze it again.
-                freezer::freeze(spec, dir.read_process()?.ok_or(ErrorKind::NotFound)?)?;
+            let bytes = private_bytes(spec)?;
+            self.space_check()(bytes)?;
+            let mut image = NewImage::create(&memory_image)?;
+            if dump(saver, dir, spec, freezer, lock, Some(&mut image))? == Captured::MaybePatched {
+                tracing::info!(sandbox_id = spec.sandbox.sandbox_id, "repeating a dump through files");
+                image = NewImage::create(&memory_image)?;
+                self.space_check()(bytes)?;
+                dump(saver, dir, spec, freezer, lock, None)?;
             }
-            dumped?;
-            let key = image::seal(&files, &memory_image)?;
+            let key = image.seal(&files)?;
             overflow.iter().try_for_each(Overflow::commit)?;
             for volume in &spec.sandbox.volumes {
                 rustix::fs::syncfs(File::open(mounted_at(volume)?)?)?;
@@ -145,18 +146,21 @@ fn copy_files(from: &Path, to: &Path) -> io::Result<()> {
     })
 }
 
-/// Writes CRIU's files and the manifest. The container stays frozen.
+/// Writes CRIU's files and the manifest. With an `image`, the pages go there instead. The container stays frozen.
 fn dump(
     saver: &Saver,
     dir: &SandboxDir,
     spec: &ShimSpec,
     freezer: &Freezer,
     lock: &FreezerLock,
-) -> io::Result<()> {
+    image: Option<&mut NewImage>,
+) -> io::Result<Captured> {
     let pid = dir.read_first_process()?.ok_or(ErrorKind::NotFound)?.pid;
     let link =
         |name: &str| fs::read_link(format!("/proc/{pid}/{name}")).map(|target| target.display().to_string());
     let files = dir.path().join(FILES);
+    files::remove(&files).map_err(failed)?;
+    DirBuilder::new().mode(0o700).create(&files)?;
     let (Freezer::V1(group) | Freezer::V2(group)) = freezer;
     let mounts = mounts::find(pid, &serde_json::from_slice(&fs::read(dir.oci_config())?)?)?;
     let read = |name: &str| Ok((name.to_owned(), fs::read_to_string(dir.path().join(name))?));
@@ -184,7 +188,9 @@ fn dump(
         "--tree",
         &pid.to_string(),
     ]);
-    command.arg("--images-dir").arg(&files).arg("--freeze-cgroup").arg(group);
+    // The full path could be too long for the address of a socket.
+    command.current_dir(&files).arg("--images-dir=.").args(image.is_some().then_some("--stream"));
+    command.arg("--freeze-cgroup").arg(group);
     command.arg(format!("--external={}:{NETWORK}", link("ns/net")?.replace(':', "")));
     command.args(manifest.connections.iter().map(|inode| format!("--external=unix[{inode}]")));
     command.args(mounts::dump_options(&mounts)).args(dump.options());
@@ -192,12 +198,24 @@ fn dump(
         command.arg("--irmap-scan-path").arg(path);
     }
     // CRIU holds the lock as its standard input, so the lock lasts even if this agent dies meanwhile.
-    criu::run(command.stdin(lock.0.try_clone()?), &dir.path().join(LOG), DUMP_TIMEOUT)
-        .map_err(|error| dump.explain(error))?;
+    command.stdin(lock.0.try_clone()?);
+    let mut run = || {
+        let dumped = criu::run(&mut command, &dir.path().join(LOG), DUMP_TIMEOUT);
+        if dumped.as_ref().is_err_and(|error| error.kind() == ErrorKind::TimedOut) {
+            // CRIU has thawed the container, and was killed before it could freeze it again.
+            freezer::freeze(spec, dir.read_process()?.ok_or(ErrorKind::NotFound)?)?;
+        }
+        dumped.map_err(|error| dump.explain(error))
+    };
+    let captured = match image {
+        Some(image) => capture(&files, image, run)?,
+        None => run().map(|()| Captured::Exactly)?,
+    };
     dump.make_restorable()?;
     let connected = dump.sockets_with_peer()?;
     manifest.connections.retain(|inode| connected.contains(inode));
-    fs::write(files.join(MANIFEST), serde_json::to_vec(&manifest)?)
+    fs::write(files.join(MANIFEST), serde_json::to_vec(&manifest)?)?;
+    Ok(captured)
 }
 
 /// Where CRIU searches for the files that inotify watches, because an overlay cannot open them by their handles.
