@@ -3,6 +3,8 @@
 //! Architecture invariant: this crate does not interpret messages. The control node converts them to the state
 //! machine's types (`services/convert/`).
 
+#[doc(hidden)]
+pub mod bulk;
 mod codec;
 mod hash;
 pub mod image_name;

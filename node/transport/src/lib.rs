@@ -5,6 +5,8 @@
 //! sandbox are the agent's, because they are made inside the sandbox's network namespace.
 
 pub mod address;
+#[doc(hidden)]
+pub mod bulk;
 mod coalescing;
 mod dial;
 pub mod http;

@@ -4,8 +4,10 @@
 
 use std::io::{self, ErrorKind};
 
-use bytes::Bytes;
+use bytes::buf::Chain;
+use bytes::{Buf as _, Bytes};
 use prost::Message;
+use sandkeeper_proto::bulk::Bulk;
 
 /// The size of a frame's header.
 pub const HEADER_BYTES: usize = 4;
@@ -21,6 +23,21 @@ pub fn encode(message: &impl Message, buffer: &mut Vec<u8>) {
     buffer.extend_from_slice(&u32::try_from(length).unwrap_or(u32::MAX).to_be_bytes());
     // Encoding fails only for lack of capacity, and a vector grows.
     let _ = message.encode(buffer);
+}
+
+/// A frame in two parts. The second is the data of a large message, and otherwise empty.
+pub type Split = Chain<Bytes, Bytes>;
+
+/// Like [`encode`], but shares large data instead of copying it. Send the result with vectored writes.
+pub fn split(mut message: impl Bulk) -> Split {
+    let tail = message.take_tail().unwrap_or_default();
+    let length = message.encoded_len();
+    let mut head = Vec::with_capacity(HEADER_BYTES + length + tail.keys.len());
+    head.extend(u32::try_from(length + tail.encoded_len()).unwrap_or(u32::MAX).to_be_bytes());
+    // Encoding fails only for lack of capacity, and a vector grows.
+    let _ = message.encode(&mut head);
+    head.extend(tail.keys);
+    Bytes::from(head).chain(tail.data)
 }
 
 /// Returns the length of the message that follows `header`, or an error if it exceeds [`MAX_MESSAGE_BYTES`].

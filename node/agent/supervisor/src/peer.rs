@@ -1,14 +1,15 @@
 //! A non-blocking connection to the agent.
 
-use std::io::{self, ErrorKind};
+use std::io::{self, ErrorKind, IoSlice};
 use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::net::UnixStream;
 use std::time::Instant;
 
+use bytes::{Buf as _, BufMut as _};
 use prost::Message;
 use rustix::event::{PollFd, PollFlags};
 use rustix::io::Errno;
-use rustix::net::{SendFlags, send};
+use rustix::net::{SendAncillaryBuffer, SendFlags, send, sendmsg};
 use sandkeeper_proto::v1;
 use sandkeeper_proto::v1::exec_output::Output;
 
@@ -87,17 +88,25 @@ impl Peer {
     }
 
     pub(crate) fn send(&mut self, output: Output) {
-        self.push(&message::output(output));
+        self.push(message::output(output));
     }
 
     pub(crate) fn fail(&mut self, failure: Failure) {
-        self.push(&failure.into());
+        self.push(failure.into());
     }
 
-    fn push(&mut self, message: &v1::TunnelUp) {
+    fn push(&mut self, message: v1::TunnelUp) {
         self.queue.drain(..self.sent);
         self.sent = 0;
-        frame::encode(message, &mut self.queue);
+        let mut frame = frame::split(message);
+        // Of large data, only what the socket does not take is copied. After an error, `flush` gets it again.
+        if !self.gone && self.queue.is_empty() && !frame.last_ref().is_empty() {
+            let parts = [IoSlice::new(frame.first_ref()), IoSlice::new(frame.last_ref())];
+            let sent =
+                sendmsg(&self.stream, &parts, &mut SendAncillaryBuffer::default(), SendFlags::NOSIGNAL);
+            frame.advance(sent.unwrap_or(0));
+        }
+        self.queue.put(frame);
     }
 
     /// Sends as much as the socket accepts, and returns how many bytes that was.

@@ -11,12 +11,16 @@ use sandkeeper_agent_base::causes::with_causes;
 use sandkeeper_agent_base::message_error;
 use sandkeeper_proto::v1::agent_service_client::AgentServiceClient;
 use sandkeeper_proto::{MAX_MESSAGE_BYTES, NODE_NAME_KEY, v1};
+use sandkeeper_transport::bulk;
 use sandkeeper_transport::replay::{EXTRA_WINDOW, WINDOW};
 use sandkeeper_transport::tls::Dialer;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
+use tonic::body::Body;
+use tonic::codegen::http::Request;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Response, Streaming};
+use tower::util::MapRequest;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
@@ -65,10 +69,13 @@ impl State {
     }
 }
 
+/// A client whose requests may have a [`bulk::Bypass`].
+pub(crate) type TunnelClient = AgentServiceClient<MapRequest<Channel, fn(Request<Body>) -> Request<Body>>>;
+
 /// A connection. Dropping it and its streams closes it.
 #[derive(Debug)]
 pub(crate) struct TunnelConnection {
-    client: AgentServiceClient<Channel>,
+    client: TunnelClient,
     made: Instant,
     used: Instant,
 }
@@ -98,14 +105,14 @@ pub(crate) type Calling<'a> = BoxFuture<'a, tonic::Result<Response<Streaming<v1:
 
 /// Makes the attempts of one call.
 pub(crate) trait Attempt {
-    fn call<'a>(&'a mut self, client: &'a mut AgentServiceClient<Channel>) -> Calling<'a>;
+    fn call<'a>(&'a mut self, client: &'a mut TunnelClient) -> Calling<'a>;
 }
 
 /// A call for a tunnel that does not exist.
 struct Test;
 
 impl Attempt for Test {
-    fn call<'a>(&'a mut self, client: &'a mut AgentServiceClient<Channel>) -> Calling<'a> {
+    fn call<'a>(&'a mut self, client: &'a mut TunnelClient) -> Calling<'a> {
         Box::pin(client.tunnel(stream::iter([v1::TunnelUp::default()])))
     }
 }
@@ -209,7 +216,7 @@ impl TunnelConnections {
     /// A new connection, which is dialled when it is first used. With one stream, it has no writes to coalesce.
     fn connect(&self) -> TunnelConnection {
         let channel = self.0.dialer.connect_lazy_direct(self.0.endpoint.clone(), CONNECT_TIMEOUT);
-        let client = AgentServiceClient::new(channel)
+        let client = TunnelClient::new(MapRequest::new(channel, bulk::complete_request))
             .max_decoding_message_size(MAX_MESSAGE_BYTES)
             .max_encoding_message_size(MAX_MESSAGE_BYTES);
         TunnelConnection { client, made: Instant::now(), used: Instant::now() }

@@ -3,15 +3,16 @@
 use std::future::ready;
 
 use futures::{FutureExt, StreamExt, stream};
-use sandkeeper_proto::v1::agent_service_client::AgentServiceClient;
+use sandkeeper_proto::bulk::Bulk;
 use sandkeeper_proto::v1::{self, TaskClose};
+use sandkeeper_transport::bulk::Bypass;
 use tokio::sync::{mpsc, oneshot};
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::transport::Channel;
+use tonic::Request;
 
 use super::connections::{DialError, Reply};
 use super::{Down, Tunnel, Up};
-use crate::connections::{Attempt, Calling, Reached, TunnelConnection, TunnelConnections};
+use crate::connections::{Attempt, Calling, Reached, TunnelClient, TunnelConnection, TunnelConnections};
 
 /// The most messages queued for the caller before backpressure applies.
 pub(super) const MAX_QUEUED_MESSAGES: usize = 4;
@@ -70,14 +71,17 @@ impl Dial {
 }
 
 impl Attempt for Call {
-    fn call<'a>(&'a mut self, client: &'a mut AgentServiceClient<Channel>) -> Calling<'a> {
+    fn call<'a>(&'a mut self, client: &'a mut TunnelClient) -> Calling<'a> {
         let (early, queued) = mpsc::channel(MAX_EARLY_MESSAGES);
         let (hand_over, later) = oneshot::channel::<Queue>();
         self.hand_over = Some(hand_over);
         let later = later.map(stream::iter).flatten_stream().map(ReceiverStream::new).flatten();
         let messages: stream::BoxStream<'static, _> =
             stream::iter(self.sent.clone()).chain(ReceiverStream::new(queued)).chain(later).boxed();
-        let mut response: Calling<'a> = Box::pin(client.tunnel(messages));
+        let bypass = Bypass::default();
+        let mut request = Request::new(bypass.divert(messages, Bulk::take_tail));
+        request.extensions_mut().insert(bypass);
+        let mut response: Calling<'a> = Box::pin(client.tunnel(request));
         Box::pin(async move {
             loop {
                 tokio::select! {

@@ -91,10 +91,9 @@ pub(super) async fn relay(
     let to_shim = async {
         while !is_closed && let Some(message) = down.next().await {
             let sent = message.frame.unwrap_or_default();
-            let mut bytes = Vec::new();
-            frame::encode(&sent, &mut bytes);
-            writer.write_all(&bytes).await?;
-            is_closed = sent.close() != TaskClose::Unspecified;
+            let closes = sent.close() != TaskClose::Unspecified;
+            writer.write_all_buf(&mut frame::split(sent)).await?;
+            is_closed = closes;
         }
         Ok(())
     };

@@ -1,6 +1,7 @@
 //! Running a command in a sandbox, with separate input and output halves.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 use bytes::Bytes;
 use futures::{Stream, StreamExt as _, stream};
@@ -20,8 +21,10 @@ use crate::task::{Outputs, Rpc, Started, task_in};
 use crate::transport::connections::Reusable;
 use crate::transport::stubs;
 
-/// The most bytes of input in one message.
+/// The most bytes of input in one message. On a very slow link, a larger one would look like silence.
 const CHUNK_BYTES: usize = 64 * 1024;
+/// The same, once the input has flowed fast enough for the other end to widen its window.
+const WIDE_CHUNK_BYTES: usize = 256 * 1024;
 /// The most messages to the command that are buffered.
 const QUEUED_INPUTS: usize = 16;
 
@@ -41,6 +44,7 @@ pub struct ExecInput {
     messages: mpsc::Sender<v1::ExecInput>,
     /// The flow-control window for standard input, in bytes.
     window: Arc<Semaphore>,
+    chunk_bytes: Arc<AtomicUsize>,
 }
 
 /// The output half of an [`Exec`].
@@ -50,6 +54,7 @@ pub struct ExecOutput {
     connection: Option<Reusable>,
     responses: Responses,
     window: Arc<Semaphore>,
+    chunk_bytes: Arc<AtomicUsize>,
     /// The size of the window while no input is in flight.
     full_window: u64,
     /// An empty input was acknowledged, or the control node has sent a keepalive after a long silence.
@@ -200,12 +205,15 @@ impl Exec {
         responses: Responses,
     ) -> Self {
         let window = Arc::new(Semaphore::new(0));
-        let input = ExecInput { messages, window: Arc::clone(&window) };
+        let chunk_bytes = Arc::new(AtomicUsize::new(CHUNK_BYTES));
+        let input =
+            ExecInput { messages, window: Arc::clone(&window), chunk_bytes: Arc::clone(&chunk_bytes) };
         let output = ExecOutput {
             server,
             connection,
             responses,
             window,
+            chunk_bytes,
             full_window: 0,
             empty_input_taken: false,
             process: None,
@@ -267,7 +275,8 @@ impl ExecInput {
                 Ok(first) => first.forget(),
                 Err(_) => return false,
             }
-            let more = self.window.forget_permits(bytes.len().min(CHUNK_BYTES) - 1);
+            let wanted = bytes.len().min(self.chunk_bytes.load(Ordering::Relaxed));
+            let more = self.window.forget_permits(wanted - 1);
             let piece = bytes.split_to(1 + more);
             if !self.send(Input::Stdin(piece)).await {
                 return false;
@@ -327,6 +336,9 @@ impl ExecOutput {
                 let output = outputs.next().await?;
                 // The other end may have widened the window for input meanwhile.
                 let extra = outputs.take_extra_window();
+                if extra > 0 {
+                    self.chunk_bytes.store(WIDE_CHUNK_BYTES, Ordering::Relaxed);
+                }
                 self.full_window += extra;
                 self.grow_window(extra);
                 output

@@ -10,6 +10,7 @@
 
 mod access;
 pub mod agents;
+mod bulk;
 mod limits;
 pub mod services;
 pub mod ssh_key;

@@ -367,7 +367,11 @@ impl Monitor<'_> {
             if self.process.detached {
                 self.tail.push(pipe.stream, &self.buffer);
             } else if let Some(caller) = self.callers.first_mut() {
-                caller.peer.send(pipe.stream.output(Bytes::copy_from_slice(&self.buffer)));
+                let data = Bytes::from(std::mem::take(&mut self.buffer));
+                caller.peer.send(pipe.stream.output(data.clone()));
+                // The peer keeps no reference, so this is the same allocation.
+                self.buffer = data.into();
+                self.buffer.reserve_exact(frame::MAX_DATA_BYTES.saturating_sub(self.buffer.len()));
             }
         }
         if is_drained && !self.output_ended && !self.awaits_eof() {

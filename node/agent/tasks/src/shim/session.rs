@@ -3,14 +3,14 @@
 use std::future::pending;
 use std::time::Duration;
 
-use bytes::Bytes;
+use bytes::Buf as _;
 use futures::StreamExt;
 use prost::Message as _;
 use sandkeeper_agent_runtimes::runtime::supervisor::Frames;
 use sandkeeper_failpoints::{Bug, planted};
 use sandkeeper_proto::v1::exec_output::Output;
 use sandkeeper_proto::v1::{self, TaskClose, TunnelFailureKind};
-use sandkeeper_supervisor::frame;
+use sandkeeper_supervisor::frame::{self, Split};
 use sandkeeper_transport::replay::{
     ACKNOWLEDGE_AFTER, DISCONNECT_GRACE, EXTRA_WINDOW, LONGEST_DISCONNECT_GRACE, Position, RESUME_WITHIN,
     Replay, WINDOW, weight,
@@ -76,7 +76,7 @@ pub(super) struct Session {
     acknowledged: Position,
     outputs: mpsc::Receiver<v1::TunnelUp>,
     /// Encoded frames.
-    kept: Replay<(Bytes, Option<Permit>)>,
+    kept: Replay<(Split, Option<Permit>)>,
     shares: Shares,
     /// The bytes of standard input that the task has consumed since a time.
     consumed: u64,
@@ -99,7 +99,7 @@ struct Call {
     frames: Frames,
     writer: OwnedWriteHalf,
     /// The rest of the frame that is being written.
-    unwritten: Bytes,
+    unwritten: Split,
     /// After a failed write, a close may still be unread.
     is_writable: bool,
     is_pinged: bool,
@@ -120,7 +120,7 @@ impl Call {
     async fn next(call: Option<&mut Self>) -> Event {
         let Some(call) = call else { return pending().await };
         tokio::select! {
-            written = call.writer.write_buf(&mut call.unwritten), if call.is_writable && !call.unwritten.is_empty() => {
+            written = call.writer.write_buf(&mut call.unwritten), if call.is_writable && call.unwritten.has_remaining() => {
                 call.is_writable = written.is_ok();
                 Event::Written
             }
@@ -370,7 +370,7 @@ impl Session {
     /// Gives the call its next frame, if it has written the previous one.
     fn queue_frame(&mut self) {
         let extra_window = self.extra_window() as u64;
-        let Some(call) = self.call.as_mut().filter(|call| call.unwritten.is_empty()) else { return };
+        let Some(call) = self.call.as_mut().filter(|call| !call.unwritten.has_remaining()) else { return };
         let taken = *self.taken.borrow();
         if call.is_pinged || taken.weight >= self.acknowledged.weight + ACKNOWLEDGE_AFTER {
             call.is_pinged = false;
@@ -379,26 +379,19 @@ impl Session {
                 v1::RunTaskResponse { acknowledged: taken.sequence, extra_window, ..Default::default() },
                 None,
             );
-        } else if let Some((_, (bytes, _))) = self.kept.next_unsent() {
-            call.unwritten = bytes.clone();
+        } else if let Some((_, (kept, _))) = self.kept.next_unsent() {
+            call.unwritten = kept.first_ref().clone().chain(kept.last_ref().clone());
         }
     }
 }
 
 /// Ends a new connection, whose buffer has space for that. The agent may be gone.
 pub(super) async fn refuse(mut socket: UnixStream, failure: Failure) {
-    let mut bytes = Vec::new();
-    frame::encode(&v1::TunnelUp::from(failure), &mut bytes);
-    let _ = socket.write_all(&bytes).await;
+    let _ = socket.write_all_buf(&mut frame::split(v1::TunnelUp::from(failure))).await;
 }
 
-fn encode(response: v1::RunTaskResponse, failure: Option<v1::TunnelFailure>) -> Bytes {
-    let mut bytes = Vec::new();
-    frame::encode(
-        &v1::TunnelUp { frame: Some(Box::new(response)), failure, ..Default::default() },
-        &mut bytes,
-    );
-    bytes.into()
+fn encode(response: v1::RunTaskResponse, failure: Option<v1::TunnelFailure>) -> Split {
+    frame::split(v1::TunnelUp { frame: Some(Box::new(response)), failure, ..Default::default() })
 }
 
 fn weight_of(message: &v1::TunnelDown) -> usize {

@@ -206,6 +206,6 @@ impl AgentService for AgentGate {
         };
         let (to_agent, pass_on) = expected.join(inbound, self.stop.clone());
         self.tasks.spawn(pass_on);
-        Ok(Response::new(to_agent))
+        Ok(crate::bulk::response(to_agent))
     }
 }

@@ -14,6 +14,11 @@ use super::port::Port;
 
 /// This many paused streams can use up half of a connection's flow-control window, which may stop all of its streams.
 const BLOCKING_STREAMS: usize = 4;
+/// An untrusted connection counts once more each time that it has sent this much, because HTTP/2 buffers an unfinished
+/// frame out of reach of the other budgets.
+const BYTES_PER_WEIGHT: usize = 64 * 1024;
+/// The weight of the most that HTTP/2 buffers: a header block of six of the largest frames.
+const MAX_WEIGHT: usize = 32;
 
 /// A connection is untrusted until it makes an authorized call. A port keeps only its newest untrusted connections.
 pub(super) struct Connection {
@@ -49,6 +54,21 @@ impl Connection {
         // A charge's age counts from when it last rose from zero.
         charge.set(0);
         charge.set(1);
+    }
+
+    /// Counts an untrusted connection by the bytes that it has sent in all.
+    pub(super) fn weigh(&self, port: &Port, received: usize) {
+        if received < BYTES_PER_WEIGHT || self.trusted.load(Ordering::Relaxed) {
+            return;
+        }
+        let mut charge = self.untrusted.lock();
+        // It may have become trusted meanwhile.
+        let is_exceeded = !self.trusted.load(Ordering::Relaxed)
+            && charge.set(MAX_WEIGHT.min(1 + received / BYTES_PER_WEIGHT));
+        drop(charge);
+        if is_exceeded {
+            port.untrusted.enforce();
+        }
     }
 
     pub(super) fn trust(&self) {

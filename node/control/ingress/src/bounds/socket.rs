@@ -84,6 +84,7 @@ impl<S> Guarded<S> {
         self.received = self.received.saturating_add(bytes);
         if self.protocol == Protocol::Http2 && self.received >= PREFACE_BYTES {
             self.deadline = None;
+            self.connection.weigh(&self.port, self.received);
         }
     }
 

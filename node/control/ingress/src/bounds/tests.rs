@@ -247,6 +247,22 @@ async fn only_the_oldest_untrusted_connection_is_evicted() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn an_untrusted_connection_that_sends_much_counts_as_several() {
+    let ingress = ingress();
+    let (mut client, mut server) = connect(ingress.grpc_sockets());
+    let send = async { while client.write_all(&[0; 1024]).await.is_ok() {} };
+    let receive = async move {
+        let mut received = 0;
+        while let Ok(count) = server.read(&mut [0; 1024]).await {
+            received += count;
+        }
+        received
+    };
+    assert_eq!(tokio::join!(send, receive).1, 128 * 1024);
+    assert_eq!(ingress.0.counters.connections_dropped.get(), 1);
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_namespace_that_fills_a_budget_evicts_only_its_own_calls() {
     let (ingress, whole) = (ingress(), message(MIB));
     let mut calls = Vec::new();

@@ -19,7 +19,7 @@ use super::sandbox_path::SandboxPath;
 use crate::target;
 
 /// The size of a stream's chunks, in bytes.
-const CHUNK_BYTES: usize = 64 * 1024;
+const CHUNK_BYTES: usize = 256 * 1024;
 /// The most chunks buffered between the network and the disk.
 const BUFFERED_CHUNKS: usize = 16;
 /// The most bytes of the sandbox's error message that are kept.

@@ -13,7 +13,7 @@ use sandkeeper_client::{Bytes, ExecEvent, ExecOutput, Reason, v1};
 use tokio::sync::mpsc;
 
 /// The most bytes that are read from standard input at once.
-const READ_BYTES: usize = 64 * 1024;
+const READ_BYTES: usize = 256 * 1024;
 /// The most messages of output that wait to be written.
 const MAX_QUEUED_OUTPUT: usize = 8;
 /// The command could not be run. This code and the next two follow docker and env(1).

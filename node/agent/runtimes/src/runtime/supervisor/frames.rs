@@ -35,7 +35,10 @@ impl Frames {
                 return Ok(Some(self.buffer.split_to(length).freeze()));
             }
             if self.buffer.capacity() - self.buffer.len() < missing.max(READ_AHEAD / 8) {
-                self.buffer.reserve(missing + READ_AHEAD);
+                // A frame keeps its allocation alive, so it must not get the rest of a much larger one.
+                let mut fresh = BytesMut::with_capacity(self.buffer.len() + missing + READ_AHEAD);
+                fresh.extend_from_slice(&self.buffer);
+                self.buffer = fresh;
             }
             // A peer that exits with unread input resets the connection.
             if let Ok(0) | Err(_) = self.reader.read_buf(&mut self.buffer).await {

@@ -81,7 +81,6 @@ pub struct Task {
 /// Sends a caller's messages to a task.
 pub struct Inputs {
     writer: Writer,
-    buffer: Vec<u8>,
     unacknowledged: Arc<Unacknowledged>,
 }
 
@@ -123,10 +122,12 @@ impl Checks {
         let unacknowledged = Arc::new(Unacknowledged::default());
         let protocol = Protocol::new(task, Arc::clone(&unacknowledged));
         let mut outputs = Outputs::new(Frames::new(reader), protocol, liveness, oom_kills);
-        let mut inputs = Inputs { writer, buffer: Vec::new(), unacknowledged };
+        let mut inputs = Inputs { writer, unacknowledged };
         let starting = async {
+            let mut request = Vec::new();
+            frame::encode(task, &mut request);
             // A supervisor that refuses the task may close the connection first. Its response says why.
-            let _ = inputs.write(task).await;
+            let _ = inputs.writer.write_all(&request).await;
             outputs.started().await
         };
         let started = tokio::select! {
@@ -163,13 +164,7 @@ impl Inputs {
         if let Some(Input::Stdin(bytes)) = &input.input {
             self.unacknowledged.add(bytes.len() as u64);
         }
-        self.write(input).await
-    }
-
-    async fn write(&mut self, message: &impl prost::Message) -> io::Result<()> {
-        self.buffer.clear();
-        frame::encode(message, &mut self.buffer);
-        self.writer.write_all(&self.buffer).await
+        self.writer.write_all_buf(&mut frame::split(input.clone())).await
     }
 }
 

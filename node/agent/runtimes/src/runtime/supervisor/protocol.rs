@@ -11,6 +11,8 @@ use sandkeeper_proto::v1::exec_task::Task;
 use sandkeeper_proto::v1::{self, TunnelFailure, TunnelFailureKind};
 use sandkeeper_supervisor::{STDIN_WINDOW, frame};
 
+/// What a frame of output needs beside its data, with a margin.
+const MAX_ENVELOPE_BYTES: usize = 64;
 /// A longer failure text is truncated.
 const MAX_REASON_BYTES: usize = 2048;
 /// The most messages without content in one task.
@@ -103,6 +105,7 @@ impl Protocol {
         if LISTS.count(&frame).ok_or_else(undecodable)? > MAX_ENTRIES {
             return Err(violation("a message has too many entries"));
         }
+        let frame_bytes = frame.len();
         let message: v1::TunnelUp = frame::decode(frame).map_err(|_| undecodable())?;
         if let Some(reported) = message.failure {
             return Err(TunnelFailure {
@@ -127,6 +130,10 @@ impl Protocol {
                 return self.count_empty().map(|()| None);
             }
             Output::Skipped(0) => return self.count_empty().map(|()| None),
+            // Data keeps its frame alive, and only the data counts towards a task's window.
+            Output::Stdout(data) | Output::Stderr(data) if frame_bytes > data.len() + MAX_ENVELOPE_BYTES => {
+                *data = Bytes::copy_from_slice(data);
+            }
             Output::Stdout(_) | Output::Stderr(_) | Output::Exited(_) => {}
             Output::Skipped(_) if matches!(self.kind, Kind::Detached | Kind::Attach) => {}
             Output::StdinTaken(bytes) => {

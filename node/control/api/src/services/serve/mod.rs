@@ -45,7 +45,7 @@ use sandkeeper_proto::v1::task_service_server::TaskServiceServer;
 use sandkeeper_proto::v1::template_service_server::TemplateServiceServer;
 use sandkeeper_proto::v1::volume_service_server::VolumeServiceServer;
 use sandkeeper_telemetry::trace::grpc::ServerLayer;
-use sandkeeper_transport::{Http2Limits, Keepalive, Listener, grpc_server};
+use sandkeeper_transport::{Http2Limits, Keepalive, Listener, bulk, grpc_server};
 use tokio::net::TcpListener;
 use tokio::runtime::Handle;
 use tokio::time::timeout;
@@ -178,6 +178,8 @@ pub async fn serve_with_runtime<A: AgentService>(
     let multiplex =
         Multiplex::new(api, Services::new(layers.service(routes.clone().prepare())), writes_runtime);
     let server = grpc_server(LIMITS, KEEPALIVE)
+        .max_frame_size(bulk::MAX_FRAME_BYTES)
+        .layer(MapResponseLayer::new(bulk::complete_response))
         .layer(MapRequestLayer::new(move |request| ingress.request(request)))
         .layer(MapResponseLayer::new(oversized::translate_response))
         .layer(layers)

@@ -27,6 +27,7 @@ use super::running::broken;
 use super::tunnel::Route;
 use super::{Attached, Opened, check_entry, session};
 use crate::access::audit::{self, Deferred};
+use crate::bulk;
 use crate::services::Api;
 use crate::services::call::{Call, DEFAULT_DEADLINE};
 use crate::services::convert::exec::no_task;
@@ -84,10 +85,10 @@ impl TaskService for Api {
         self.forward_frames(inbound, &tunnel, call.forwarded);
         // The node that the caller has reached wakes the sandbox, and reports its end.
         if call.forwarded {
-            return Ok(Response::new(self.responses(first, tunnel, None, audit)));
+            return Ok(bulk::response(self.responses(first, tunnel, None, audit)));
         }
         let responses = self.responses(first, tunnel, Some(sandbox.clone()), audit);
-        Ok(Response::new(self.undo_late_suspend(responses, &sandbox, &call)))
+        Ok(bulk::response(self.undo_late_suspend(responses, &sandbox, &call)))
     }
 }
 
