@@ -13,9 +13,9 @@ use hyper::{Request, Response};
 use tonic::Status;
 use tonic::body::Body;
 
-/// The largest HTTP/2 frame that clients and the API port accept. It holds a message with 256 KiB of data, which is then
-/// read and written with one system call.
-pub const MAX_FRAME_BYTES: u32 = 320 * 1024;
+/// The largest HTTP/2 frame that the API port, tunnels and detours accept. Only a whole frame counts as a sign of life, so
+/// on a slow link a larger one would cause pings, whose responses then wait behind the data.
+pub const MAX_FRAME_BYTES: u32 = 128 * 1024;
 
 /// A gRPC message begins with a flag, and its length as a big-endian `u32`.
 const PREFIX_BYTES: usize = 5;

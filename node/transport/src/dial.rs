@@ -13,7 +13,6 @@ use tokio::time::timeout;
 use tonic::transport::{Channel, Endpoint, Error};
 use tower::ServiceExt as _;
 
-use crate::bulk::MAX_FRAME_BYTES;
 use crate::coalescing::CoalescingSocket;
 use crate::resets::{MAX_STREAM_ERRORS, REMEMBERED_RESETS};
 
@@ -63,7 +62,6 @@ impl SourcePort {
 /// If `address` is not a valid URI authority.
 pub fn endpoint(address: &str, keepalive: Keepalive) -> Result<Endpoint, Error> {
     Ok(Endpoint::from_shared(format!("http://{address}"))?
-        .max_frame_size(MAX_FRAME_BYTES)
         .http2_max_concurrent_reset_streams(REMEMBERED_RESETS)
         .http2_max_local_error_reset_streams(MAX_STREAM_ERRORS)
         .http2_keep_alive_interval(keepalive.interval)

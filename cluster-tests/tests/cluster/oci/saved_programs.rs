@@ -16,6 +16,7 @@ fn a_program_is_restored_or_refused_before_the_kill() {
         for name in [
             "orphans_continue_and_die_with_their_command",
             "deleted_and_watched_files_stay_in_use",
+            "unusual_mappings_are_restored",
             "a_shell_keeps_its_job_control",
             "what_cannot_be_restored_is_refused",
             "an_attached_caller_learns_that_its_process_continues",

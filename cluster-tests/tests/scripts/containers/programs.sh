@@ -45,6 +45,19 @@ deleted_and_watched_files_stay_in_use() {
     eventually prints 'second root' inside box 'ls /dev/shm; cat /dev/shm/second /tmp/seen'
 }
 
+unusual_mappings_are_restored() {
+    local state
+    install_subject
+    inside box 'mkfifo /tmp/go'
+    for state in memfd reserve; do
+        start "$state" "/subject $state && touch /tmp/$state"
+        eventually inside box 'rm /tmp/ready'
+        save_and_resume
+        inside box ': >/tmp/go'
+        eventually inside box "test -e /tmp/$state"
+    done
+}
+
 # keys TEXT COMMAND...: types into the terminal of the process `shell`, and waits until the command succeeds.
 keys() {
     mkfifo keys

@@ -187,7 +187,7 @@ pub struct Hook {
     pub timeout: Option<u32>,
 }
 
-/// How a container continues from saved memory. The agent serves CRIU's files.
+/// How a container continues from saved memory. CRIU's files are in the sandbox's directory.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Restore {
     /// CRIU's path.
@@ -202,6 +202,9 @@ pub struct Restore {
     pub memory_image: PathBuf,
     /// Files of the host, each with the path at which it replaces a file of the container.
     pub files: Vec<(PathBuf, PathBuf)>,
+    /// The pages are not among those files. The agent serves them, and the files, at a socket.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_streamed: bool,
 }
 
 /// The size of the machine that a container sees.

@@ -119,8 +119,10 @@ impl Attempt for Test {
 
 impl TunnelConnections {
     pub fn new(endpoint: Endpoint, dialer: Dialer) -> Self {
-        let endpoint =
-            endpoint.initial_stream_window_size(HTTP2_WINDOW).initial_connection_window_size(HTTP2_WINDOW);
+        let endpoint = endpoint
+            .initial_stream_window_size(HTTP2_WINDOW)
+            .initial_connection_window_size(HTTP2_WINDOW)
+            .max_frame_size(bulk::MAX_FRAME_BYTES);
         Self(Arc::new(Shared { endpoint, dialer, state: Mutex::default() }))
     }
 

@@ -29,6 +29,8 @@ const MAX_CALLS: usize = 512;
 const STREAM_PING_INTERVAL: Duration = Duration::from_secs(10);
 /// The ping timeout on such a connection. A brief network outage must not end a long-lived shell.
 const STREAM_PING_TIMEOUT: Duration = Duration::from_secs(20);
+/// The largest HTTP/2 frame on such a connection. A frame that holds a whole message is written without a copy.
+const STREAM_FRAME_BYTES: u32 = 512 * 1024;
 
 /// How many dedicated connections are kept after their streams have ended.
 const SPARE_CONNECTIONS: usize = 8;
@@ -173,7 +175,7 @@ impl Connections {
 
     fn connect_dedicated(&self) -> Dedicated {
         let endpoint = self.endpoint.clone().http2_keep_alive_interval(STREAM_PING_INTERVAL);
-        let endpoint = endpoint.keep_alive_timeout(STREAM_PING_TIMEOUT);
+        let endpoint = endpoint.keep_alive_timeout(STREAM_PING_TIMEOUT).max_frame_size(STREAM_FRAME_BYTES);
         let port = SourcePort::default();
         Dedicated { channel: self.dialer.connect_lazy_from(&endpoint, CONNECT_TIMEOUT, port.clone()), port }
     }

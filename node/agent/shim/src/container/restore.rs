@@ -20,9 +20,9 @@ use crate::container_spec::{ContainerSpec, Restore};
 use crate::watch::required;
 use crate::{RESUME, SandboxDir, StageError};
 
-/// The directory with CRIU's decrypted files other than pages, in the sandbox's directory.
+/// The directory with CRIU's decrypted files, in the sandbox's directory.
 pub const FILES: &str = "criu";
-/// The socket in that directory at which the agent serves all of CRIU's files.
+/// The socket in that directory at which the agent serves a streamed restore.
 pub const SOCKET: &str = "streamer-serve.sock";
 /// CRIU's log there.
 pub const LOG: &str = "criu.log";
@@ -67,7 +67,8 @@ pub(super) fn prepare(
         .env("SPEC", dir.spec())
         // The full path could be too long for the address of a socket.
         .current_dir(&files)
-        .args(["restore", "--restore-detached", "--stream", "--images-dir=."])
+        .args(["restore", "--restore-detached", "--images-dir=."])
+        .args(restore.is_streamed.then_some("--stream"))
         .args(&restore.arguments);
     for (option, path) in [
         ("--log-file", dir.path().join(LOG).as_path()),
@@ -110,7 +111,9 @@ pub(crate) fn resume(spec: &Path) -> Result<(), StageError> {
     let spec = required(dir.read_spec(), "spec.json")?;
     let restore = spec.container.as_ref().and_then(|container| container.restore.as_ref());
     let restore = required(Ok(restore), "the restore in spec.json")?;
-    check_server(&dir).map_err(StageError::context("the agent has stopped sending the saved memory"))?;
+    if restore.is_streamed {
+        check_server(&dir).map_err(StageError::context("the agent has stopped sending the saved memory"))?;
+    }
     let failed = || StageError::context("cannot rename the restored container");
     let pid = std::env::var("CRTOOLS_INIT_PID").map_err(io::Error::other).map_err(failed())?;
     set_names(&pid, &spec.sandbox.name).map_err(failed())?;

@@ -12,6 +12,7 @@ use super::{CHUNK_BYTES, HEADER, Key, LENGTH_BYTES, MAX_SEALED_BYTES, ReadError,
 /// [`ReadError::from_reader`].
 pub struct Reader<R> {
     image: R,
+    key: Key,
     cipher: LessSafeKey,
     decompressor: Decompressor<'static>,
     /// Where the chunks begin, by their positions, as far as that is known.
@@ -56,6 +57,7 @@ impl<R: Read> Reader<R> {
         }
         Ok(Self {
             image,
+            key: key.clone(),
             cipher: key.cipher()?,
             decompressor: Decompressor::new()?,
             starts: vec![Start { stream: 0, image: HEADER.len() as u64 }],
@@ -65,6 +67,14 @@ impl<R: Read> Reader<R> {
             plain: vec![0; CHUNK_BYTES],
             unread: 0..0,
         })
+    }
+
+    /// Another reader of the same image, which can seek to all that this one has passed.
+    ///
+    /// # Errors
+    /// As [`Self::new`].
+    pub fn duplicate(&self, image: R) -> io::Result<Self> {
+        Ok(Self { starts: self.starts.clone(), ..Self::new(image, &self.key)? })
     }
 
     fn read_length(&mut self) -> io::Result<usize> {

@@ -41,6 +41,7 @@ pub(super) async fn run(session: Arc<Session>, mut inbound: Streaming<v1::AgentM
     let mut is_late = false;
     let mut members = gate.members.clone();
     members.mark_changed();
+    let mut members_are_due = false;
     let mut template_images = gate.template_images.clone();
     let mut prefetched = Vec::new();
     template_images.mark_changed();
@@ -81,7 +82,7 @@ pub(super) async fn run(session: Arc<Session>, mut inbound: Streaming<v1::AgentM
                 if changed.is_err() {
                     break None;
                 }
-                send_members(&session, members.borrow_and_update().clone(), pace.interval(), sent_spares);
+                members_are_due = !send_members(&session, members.borrow_and_update().clone(), pace.interval(), sent_spares);
             }
             Ok(()) = template_images.changed() => {
                 prefetch::send(&session, &template_images.borrow_and_update(), &mut prefetched);
@@ -119,9 +120,11 @@ pub(super) async fn run(session: Arc<Session>, mut inbound: Streaming<v1::AgentM
         let leads = leading.refresh_worker(&session, &gate).is_some();
         if check_is_due || pace.is_outdated(leads) {
             let agents = gate.sessions.count();
-            if pace.update(agents, leads) || spares(agents) != sent_spares {
+            members_are_due |= pace.update(agents, leads) || spares(agents) != sent_spares;
+            if members_are_due {
                 sent_spares = spares(agents);
-                send_members(&session, members.borrow().clone(), pace.interval(), sent_spares);
+                members_are_due =
+                    !send_members(&session, members.borrow().clone(), pace.interval(), sent_spares);
             }
             if is_late != pace.is_late(session.last_heard().elapsed()) {
                 is_late = !is_late;
@@ -182,7 +185,13 @@ fn spares(agents: usize) -> u32 {
 }
 
 /// Sends the addresses of all control nodes, and the heartbeat interval and the spare connections that this one wants.
-pub(super) fn send_members(session: &Session, servers: Vec<String>, pace: Duration, spare_connections: u32) {
+/// Returns false if the outbox is full.
+pub(super) fn send_members(
+    session: &Session,
+    servers: Vec<String>,
+    pace: Duration,
+    spare_connections: u32,
+) -> bool {
     let slower = if pace > pace::SHORTEST { pace } else { Duration::ZERO };
     let heartbeat_interval_millis = u64::try_from(slower.as_millis()).unwrap_or(u64::MAX);
     let body = Some(server_message::Body::Members(v1::Members {
@@ -190,8 +199,7 @@ pub(super) fn send_members(session: &Session, servers: Vec<String>, pace: Durati
         heartbeat_interval_millis,
         spare_connections,
     }));
-    // If the outbox is full, the agent gets the list in its next session.
-    let _ = session.outbox.try_send(Ok(v1::ServerMessage { body, ..v1::ServerMessage::default() }));
+    session.outbox.try_send(Ok(v1::ServerMessage { body, ..v1::ServerMessage::default() })).is_ok()
 }
 
 /// A session's worker. It follows the leadership when it is next needed, so that an election does not wake every session.

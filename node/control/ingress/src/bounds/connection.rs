@@ -18,7 +18,7 @@ const BLOCKING_STREAMS: usize = 4;
 /// frame out of reach of the other budgets.
 const BYTES_PER_WEIGHT: usize = 64 * 1024;
 /// The weight of the most that HTTP/2 buffers: a header block of six of the largest frames.
-const MAX_WEIGHT: usize = 32;
+const MAX_WEIGHT: usize = 12;
 
 /// A connection is untrusted until it makes an authorized call. A port keeps only its newest untrusted connections.
 pub(super) struct Connection {

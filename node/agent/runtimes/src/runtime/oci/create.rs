@@ -51,6 +51,13 @@ const MAX_ATTEMPTS: u32 = 3;
 /// enter the agent's data directory.
 const PUBLIC_ROOTFS: &str = "/run/sandkeeper-rootfs";
 
+/// What one attempt at a start begins with.
+#[derive(Clone, Copy)]
+struct Attempt<'a> {
+    kept: Option<&'a Arc<StoredLayer>>,
+    delivery: memory::Delivery,
+}
+
 impl Containers {
     /// See [`crate::runtime::Lifecycle::create`].
     pub(in crate::runtime) async fn create(&self, order: Order) -> Result<(), CreateError> {
@@ -65,10 +72,15 @@ impl Containers {
                 devices.holders.forget(&order.spec.sandbox_id).await;
             }
             self.shims.note_container(&order.spec.sandbox_id);
-            let start = Box::pin(self.start(&order.spec, instructions.clone(), kept.as_ref()));
+            let delivery = if attempt == 1 { memory::Delivery::Streamed } else { memory::Delivery::Staged };
+            let start = Box::pin(self.start(
+                &order.spec,
+                instructions.clone(),
+                Attempt { kept: kept.as_ref(), delivery },
+            ));
             let started = if takes_lock { self.cgroup_lock.primed_for(start).await } else { start.await };
             let Err(error) = started else { break };
-            let error = self.after_failed_restore(&order.spec, error).await?;
+            let error = self.after_failed_restore(&order.spec, delivery, error).await?;
             self.shims.undo_start(&order.spec.sandbox_id).await?;
             if attempt == MAX_ATTEMPTS || !matches!(error, StartError::Transient(_)) {
                 return Err(error.into());
@@ -94,12 +106,12 @@ impl Containers {
         &self,
         sandbox: &SandboxSpec,
         first: Instructions,
-        kept: Option<&Arc<StoredLayer>>,
+        attempt: Attempt<'_>,
     ) -> Result<(), StartError> {
         let shims = &self.shims;
         let guards = &self.shims.guards;
         let id = &sandbox.sandbox_id;
-        let kept_image = match kept {
+        let kept_image = match attempt.kept {
             // The spec names the same image, so the start need not wait for all of it.
             Some(layer)
                 if layer.container.on_demand.is_some()
@@ -138,7 +150,7 @@ impl Containers {
             self.starts.acquire().await
         };
         let (spec, attached) = tokio::join!(
-            self.prepare(sandbox, &inputs, &layers, &mounted, &first, kept),
+            self.prepare(sandbox, &inputs, &layers, &mounted, &first, attempt),
             guards.attach(sandbox)
         );
         let (mut spec, server) = spec?;
@@ -196,7 +208,7 @@ impl Containers {
         layers: &Arc<Layers>,
         mounted: &[Layers],
         first: &Instructions,
-        kept: Option<&Arc<StoredLayer>>,
+        Attempt { kept, delivery }: Attempt<'_>,
     ) -> Result<(ShimSpec, Option<memory::Server>), StartError> {
         let guards = &self.shims.guards;
         let id = &sandbox.sandbox_id;
@@ -264,7 +276,8 @@ impl Containers {
             log_bytes: self.config.log_bytes,
             shown: self.affinities.assign(&self.shims, sandbox).await?,
         };
-        let server = Box::pin(self.write_config(sandbox, inputs, mounted, &mut container, &groups)).await?;
+        let server =
+            Box::pin(self.write_config(sandbox, inputs, mounted, &mut container, &groups, delivery)).await?;
         container.unpacked_layers = container.overlay.lower.drain(..unpacked).collect();
         Ok((self.shim_spec(sandbox, container, network.namespace, groups), server))
     }
@@ -277,6 +290,7 @@ impl Containers {
         mounted: &[Layers],
         container: &mut ContainerSpec,
         groups: &[Group],
+        delivery: memory::Delivery,
     ) -> Result<Option<memory::Server>, StartError> {
         let dir = self.shims.guards.dir(&sandbox.sandbox_id);
         let mut config = self.config_json(sandbox, inputs, container, groups).await?;
@@ -300,7 +314,8 @@ impl Containers {
             devices.add_nodes(&mut config);
         }
         let server = if sandbox.saves_memory() {
-            Box::pin(self.prepare_memory(sandbox, inputs, container, &config, &environment, groups)).await?
+            let spec = memory::OciSpec { config: &config, environment: &environment };
+            Box::pin(self.prepare_memory(sandbox, inputs, container, spec, groups, delivery)).await?
         } else {
             None
         };

@@ -17,6 +17,7 @@ use sandkeeper_proto::v1::sandbox_service_client::SandboxServiceClient;
 use sandkeeper_proto::v1::task_service_client::TaskServiceClient;
 use sandkeeper_proto::{Reason, v1};
 use sandkeeper_statemachine::AgentId;
+use sandkeeper_transport::bulk::MAX_FRAME_BYTES;
 use sandkeeper_transport::shares::{Claim, Full, Permit};
 use sandkeeper_transport::tls::Dialer;
 use sandkeeper_transport::{Keepalive, endpoint};
@@ -115,7 +116,8 @@ impl Api {
 
 /// A connection to the node at `address`, if that node has a session with `agent`.
 async fn if_connected(dialer: &Dialer, address: &str, agent: &AgentId) -> Option<Channel> {
-    let channel = dialer.connect_lazy(&endpoint(address, KEEPALIVE).ok()?, SURVEY_TIMEOUT);
+    let endpoint = endpoint(address, KEEPALIVE).ok()?.max_frame_size(MAX_FRAME_BYTES);
+    let channel = dialer.connect_lazy(&endpoint, SURVEY_TIMEOUT);
     let read = Some(v1::ReadOptions { consistency: v1::Consistency::Local.into(), min_revision: 0 });
     let request = v1::GetAgentRequest { agent_id: agent.to_string(), read };
     let found = FleetServiceClient::new(channel.clone()).get_agent(request).await.ok()?.into_inner();

@@ -18,10 +18,8 @@ fn the_recorded_key_opens_the_image_and_its_manifest() {
 
     let files = tempfile::tempdir().unwrap();
     let key = Key::from_slice(&saved.key).unwrap();
-    let mut pages = image::open(&released.join(MEMORY_IMAGE), &key, files.path(), |_| Ok(())).unwrap();
-    for place in pages.places.clone().into_values() {
-        pages.read(place, |_| true).unwrap();
-    }
+    let pages = image::open(&released.join(MEMORY_IMAGE), &key, files.path(), |_| Ok(())).unwrap();
+    pages.stage(files.path(), |_| Ok(())).unwrap();
     assert!(files.path().join("inventory.img").exists());
     let manifest = Manifest::parse(&fs::read(files.path().join(MANIFEST)).unwrap()).unwrap();
     assert_eq!(manifest.version, 1);

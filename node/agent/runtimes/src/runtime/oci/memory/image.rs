@@ -6,7 +6,7 @@ use std::collections::HashMap;
 use std::fs::{self, File};
 use std::io::{self, BufRead as _, ErrorKind, Read, Seek, SeekFrom, Write};
 use std::os::unix::fs::OpenOptionsExt as _;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use rustix::fs::{Advice, fadvise};
 use sandkeeper_vm::memory::{Key, RESERVED_BYTES, ReadError, Reader, Writer};
@@ -90,34 +90,52 @@ impl Seek for EarlyWriteback {
 
 /// The files with pages in an open image.
 pub(super) struct Pages {
-    stream: Reader<File>,
-    pub(super) places: HashMap<String, Place>,
+    image: PathBuf,
+    /// It knows where the chunks are.
+    index: Reader<File>,
+    places: HashMap<String, Place>,
 }
 
 /// Where a file is in the archive.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Place {
+struct Place {
     offset: u64,
     length: u64,
 }
 
 impl Pages {
-    /// Passes a file to `deliver`, for as long as that returns true.
+    pub(super) fn contains(&self, name: &str) -> bool {
+        self.places.contains_key(name)
+    }
+
+    /// Passes a file to `deliver` in parts.
     pub(super) fn read(
-        &mut self,
-        place: Place,
-        mut deliver: impl FnMut(&[u8]) -> bool,
+        &self,
+        name: &str,
+        mut deliver: impl FnMut(&[u8]) -> io::Result<()>,
     ) -> Result<(), ReadError> {
-        self.stream.seek(SeekFrom::Start(place.offset)).map_err(ReadError::from_reader)?;
-        let mut file = (&mut self.stream).take(place.length);
-        loop {
-            let part = file.fill_buf().map_err(ReadError::from_reader)?;
-            let length = part.len();
-            if length == 0 || !deliver(part) {
-                return Ok(());
+        let mut read = || {
+            let place = self.places.get(name).ok_or(ErrorKind::NotFound)?;
+            let mut stream = self.index.duplicate(File::open(&self.image)?)?;
+            stream.seek(SeekFrom::Start(place.offset))?;
+            let mut file = stream.take(place.length);
+            while let part @ [_, ..] = file.fill_buf()? {
+                let length = part.len();
+                deliver(part)?;
+                file.consume(length);
             }
-            file.consume(length);
+            Ok(())
+        };
+        read().map_err(ReadError::from_reader)
+    }
+
+    /// Writes them into `dir`. `check` is asked before more bytes are written.
+    pub(super) fn stage(&self, dir: &Path, check: impl Fn(u64) -> io::Result<()>) -> Result<(), ReadError> {
+        for (name, place) in &self.places {
+            check(place.length)?;
+            let mut file = File::create_new(dir.join(name))?;
+            self.read(name, |part| file.write_all(part))?;
         }
+        Ok(())
     }
 }
 
@@ -152,7 +170,7 @@ pub(super) fn open(
         let mut stream = archive.into_inner();
         // This proves that the image is not truncated.
         io::copy(&mut stream, &mut io::sink())?;
-        Ok(Pages { stream, places })
+        Ok(Pages { image: image.to_owned(), index: stream, places })
     };
     unpack().map_err(ReadError::from_reader)
 }
@@ -180,12 +198,12 @@ mod tests {
         let key = seal();
         let opened = |key: &Key| {
             let dir = tempfile::tempdir().unwrap();
-            let mut opened = open(&image, key, dir.path(), |_| Ok(()))?;
+            let opened = open(&image, key, dir.path(), |_| Ok(()))?;
             assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1, "pages are not staged");
             assert_eq!(fs::read(dir.path().join("inventory.img")).unwrap(), b"small");
             let mut content = Vec::new();
             for name in ["pages-2.img", "pages-1.img"] {
-                opened.read(opened.places[name], |part| content.write_all(part).is_ok())?;
+                opened.read(name, |part| content.write_all(part))?;
             }
             Ok(content)
         };

@@ -36,7 +36,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::Semaphore;
 
 pub use self::criu::{CRIU_ADVICE, check_criu};
-pub(super) use self::restore::cause_of_failure;
+pub(super) use self::restore::{Delivery, OciSpec, cause_of_failure};
 pub(super) use self::sockets::{disable_multipath, in_network_of};
 pub(super) use self::streaming::Server;
 use super::Containers;

@@ -26,17 +26,33 @@ use crate::runtime::images::StartError;
 use crate::runtime::oci::{Containers, bundle};
 use crate::runtime::saved_container;
 
+/// How CRIU gets the pages of a restore.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(in crate::runtime::oci) enum Delivery {
+    /// Through pipes. CRIU then cannot restore huge pages, or a reservation that exceeds the host's memory.
+    Streamed,
+    /// In files, which take time and disk space.
+    Staged,
+}
+
+/// A container's OCI spec.
+pub(in crate::runtime::oci) struct OciSpec<'a> {
+    pub(in crate::runtime::oci) config: &'a Value,
+    /// That of the workload. `config` has the supervisor's.
+    pub(in crate::runtime::oci) environment: &'a Value,
+}
+
 impl Containers {
-    /// Completes the description of a container with `--save-memory`. `environment` is that of its workload.
-    /// For a restore, returns the server of CRIU's files, which must live until the container has started.
+    /// Completes the description of a container with `--save-memory`.
+    /// For a streamed restore, returns the server of CRIU's files, which must live until the container has started.
     pub(in crate::runtime::oci) async fn prepare_memory(
         &self,
         sandbox: &SandboxSpec,
         inputs: &Inputs,
         container: &mut ContainerSpec,
-        config: &Value,
-        environment: &Value,
+        OciSpec { config, environment }: OciSpec<'_>,
         groups: &[Group],
+        delivery: Delivery,
     ) -> Result<Option<Server>, StartError> {
         let saver = self.saver().map_err(StartError::here)?;
         let dir = self.shims.guards.dir(&sandbox.sandbox_id);
@@ -64,7 +80,7 @@ impl Containers {
             let files = dir.path().join(FILES);
             let memory_image = machine.join(MEMORY_IMAGE);
             DirBuilder::new().mode(0o700).create(&files)?;
-            let pages = image::open(&memory_image, &key, &files, check)?;
+            let pages = image::open(&memory_image, &key, &files, &check)?;
             let manifest = Manifest::parse(&fs::read(files.join(MANIFEST))?)?;
             let empty = dir.path().join("empty");
             fs::create_dir(&empty)?;
@@ -73,23 +89,31 @@ impl Containers {
             if manifest.apparmor && !apparmor::has_container_profile() {
                 arguments.push("--lsm-profile=none:".to_owned());
             }
-            let server = Server::start(&files, pages, permit)?;
+            let server = match delivery {
+                Delivery::Streamed => Some(Server::start(&files, pages, permit)?),
+                Delivery::Staged => pages.stage(&files, check).map(|()| None)?,
+            };
+            let is_streamed = server.is_some();
             let files = new_files(dir.path(), &manifest, &sources, &variables)?;
             File::create(dir.path().join(PENDING))?;
             let Manifest { output, connections, .. } = manifest;
-            Ok((Restore { program, arguments, output, connections, memory_image, files }, server))
+            Ok((
+                Restore { program, arguments, output, connections, memory_image, files, is_streamed },
+                server,
+            ))
         });
         let (restore, server) = prepared.await.map_err(|error| unreadable(&error))?;
         container.restore = Some(restore);
         // A restored supervisor starts no workload, so it sends no report.
         container.reports_start = false;
-        Ok(Some(server))
+        Ok(server)
     }
 
     /// What a failed start means for saved memory. Another agent may restore memory that this one has not consumed.
     pub(in crate::runtime::oci) async fn after_failed_restore(
         &self,
         sandbox: &SandboxSpec,
+        delivery: Delivery,
         error: StartError,
     ) -> Result<StartError, RuntimeFault> {
         if sandbox.restore.is_none() {
@@ -103,6 +127,10 @@ impl Containers {
                 // The start has failed before the restore could begin.
                 (false, _) => error,
                 (true, true) if matches!(error, StartError::MemoryLost(_)) => error,
+                (true, true) if delivery == Delivery::Streamed => {
+                    tracing::info!(dir = %dir.path().display(), %error, "repeating a restore through files");
+                    StartError::Transient(error.to_string())
+                }
                 (true, true) => StartError::Here(format!("cannot restore the saved memory: {error}")),
                 (true, false) => StartError::MemoryConsumed(error.to_string()),
             })
