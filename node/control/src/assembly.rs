@@ -22,7 +22,6 @@ use sandkeeper_control_maintenance::scheduled_backups::ScheduledBackups;
 use sandkeeper_control_metrics::Metrics;
 use sandkeeper_control_settings::Config;
 use sandkeeper_statemachine::VolumeId;
-use sandkeeper_transport::Listener;
 use tokio::runtime::Handle;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
@@ -190,15 +189,10 @@ impl Assembly<'_> {
     }
 
     /// Returns the pacer of bulk data, whose rate the probes set.
-    pub(crate) fn start_link_probes(&self, peer_port: &Listener) -> Pacer {
+    pub(crate) fn start_link_probes(&self) -> Pacer {
         let pacer = Pacer::default();
-        let own_address = match peer_port {
-            Listener::Tcp(listener) => listener.local_addr().ok(),
-            Listener::Simulated(_) => None,
-        };
         let link = Link {
             raft: self.raft.clone(),
-            own_address,
             sessions: self.sessions.clone(),
             pacer: pacer.clone(),
             metrics: Arc::clone(&self.metrics),

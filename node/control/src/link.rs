@@ -1,6 +1,5 @@
 //! Probes this node's link, and sets the rate of bulk data from its delay.
 
-use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -26,6 +25,10 @@ const ROUND_TIMEOUT: Duration = Duration::from_secs(1);
 const FURTHER_WAIT: Duration = Duration::from_millis(60);
 /// The most paths in a round.
 const PATHS: usize = 3;
+/// A timer expires so long after the start of a round, to show how long this thread waits for a CPU meanwhile.
+const TIMER: Duration = Duration::from_millis(1);
+/// A round trip wakes a thread at each end. The other machine is taken to be as busy as this one.
+const WAKE_UPS: u32 = 2;
 
 /// Another machine that responds to probes.
 enum Path {
@@ -36,8 +39,6 @@ enum Path {
 /// The handles that a node needs to probe its network link and pace bulk data.
 pub(crate) struct Link {
     pub(crate) raft: RaftNode,
-    /// Where the peer port listens. The advertised address may lead over the link. `None` in the simulator.
-    pub(crate) own_address: Option<SocketAddr>,
     pub(crate) sessions: Sessions,
     pub(crate) pacer: Pacer,
     pub(crate) metrics: Arc<Metrics>,
@@ -55,16 +56,15 @@ impl Link {
             let chosen = Instant::now();
             while chosen.elapsed() < PATHS_LIFETIME {
                 let began = Instant::now();
-                let (probes, local) =
-                    join(self.round(&paths, &governor, is_idle), self.probe_itself(&paths)).await;
-                if let Some(round_trip) = local {
-                    governor.add_local(round_trip);
-                }
+                let round = self.round(&paths, &governor, is_idle);
+                let (probes, late_in_round) = join(round, lateness_at(began + TIMER)).await;
                 let rate = governor.update(Instant::now(), &probes, self.pacer.take_bytes());
                 self.pacer.limit(rate);
                 self.pacer.expect_cpu_delay(governor.cpu_delay());
                 self.metrics.bulk_rate_limit.set(rate.map_or(0, u64::cast_signed));
-                sleep_until(began + if paths.is_empty() { PATHS_LIFETIME } else { INTERVAL }).await;
+                let next = began + if paths.is_empty() { PATHS_LIFETIME } else { INTERVAL };
+                let late_after_round = lateness_at(next.max(Instant::now())).await;
+                governor.add_local(WAKE_UPS * late_in_round.max(late_after_round));
                 is_idle = timeout(IDLE_INTERVAL, self.pacer.moved()).await.is_err();
             }
         }
@@ -119,14 +119,6 @@ impl Link {
         }
     }
 
-    /// The round trip of the same probe without the link. It is needed only beside those of other `paths`.
-    async fn probe_itself(&self, paths: &[Path]) -> Option<Duration> {
-        let address = self.own_address.filter(|_| !paths.is_empty())?;
-        // Linux connects an unspecified address to loopback.
-        let path = Path::Member { id: self.raft.local().node_id, address: address.to_string() };
-        Some(timeout(ROUND_TIMEOUT, self.probe(&path)).await.ok()??.round_trip)
-    }
-
     /// `None`: the other end has refused it.
     async fn probe(&self, path: &Path) -> Option<Probe> {
         let sent = Instant::now();
@@ -149,6 +141,12 @@ impl Path {
             Self::Agent(session) => session.connection_id.clone(),
         }
     }
+}
+
+/// Sleeps until `due`, and returns how much later it has woken.
+async fn lateness_at(due: Instant) -> Duration {
+    sleep_until(due).await;
+    due.elapsed()
 }
 
 fn host_of(address: &str) -> &str {

@@ -305,7 +305,7 @@ impl Parts {
         node.start_upkeep();
         let gate = node.start_agent_gate();
         node.start_followers_of_the_state();
-        let pacer = node.start_link_probes(&listeners.peer);
+        let pacer = node.start_link_probes();
         let api = node.api(pacer, searcher);
         node.start_backups(&api);
 

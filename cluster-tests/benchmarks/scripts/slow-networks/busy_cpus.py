@@ -21,7 +21,7 @@ ROUNDS = int(os.environ.get("ROUNDS", "5"))
 OVERLOAD = 10
 RTT_MS = 2
 # The nodes' links, each with the size of an image in MiB.
-LINKS = [(Limit(mbit=100, queue_ms=120), 64), (Limit(mbit=1000, queue_ms=120), 256), (None, 256)]
+LINKS = [(Limit(mbit=100, queue_ms=120), 64), (None, 128)]
 PORT = "7700"
 
 

@@ -10,11 +10,14 @@ import socket
 import time
 from dataclasses import dataclass, field
 from multiprocessing.connection import Connection
+from pathlib import Path
 
 # The devices use segmentation offload, which keeps the packet rate low enough for Python.
 # A virtio header therefore precedes the IP header.
 _IP = 10
 _MAX_FRAME = _IP + 65535
+
+_SESSION_PRIORITY = Path("/proc/self/autogroup")
 
 
 @dataclass(frozen=True)
@@ -46,7 +49,10 @@ class Router:
     def serve(self, control: Connection) -> None:
         """Runs until the process ends. Applies and acknowledges the `Conditions` sent on `control`."""
         os.setsid()  # The cleanup after Ctrl-C needs the network.
-        os.nice(-10)  # Waiting for a CPU would add to the delays.
+        # Waiting for a CPU would add to the delays. Linux may divide the CPUs between sessions first.
+        os.nice(-10)
+        if _SESSION_PRIORITY.exists():
+            _SESSION_PRIORITY.write_text("-20")
         senders = {device: address for address, device in self._devices.items()}
         while True:
             timeout = self._timers.run(blocking=False)

@@ -4,7 +4,7 @@
 //! part of every path, so it is at most the shortest of them. While it stands, the link is full, and the throughput is its
 //! capacity. The rate drops until the queue has drained, and then returns to that capacity and beyond, as in CUBIC.
 //!
-//! Waiting for a CPU lengthens a round trip too. Probes that never leave this machine show by how much, and that much is
+//! Waiting for a CPU lengthens a round trip too. The lateness of local timers shows by how much, and that much is
 //! not taken for a queue.
 
 use std::collections::{BTreeMap, VecDeque};
@@ -16,8 +16,8 @@ use tokio::time::Instant;
 const TOLERANCE: Duration = Duration::from_millis(20);
 /// A queue counts once so many rounds in a row have seen it, because a busy CPU delays single ones.
 const CONFIRMING_ROUNDS: u32 = 4;
-/// How many local round trips are remembered. A remote one rarely exceeds them all by chance.
-const LOCAL_PROBES: usize = 32;
+/// How many local delays are remembered. A round trip rarely exceeds them all by chance.
+const LOCAL_DELAYS: usize = 32;
 /// While a queue stands, the rate halves in this time.
 const HALVING: Duration = Duration::from_millis(200);
 /// The lowest rate, in bytes per second. Less throughput than this explains no queue.
@@ -114,13 +114,13 @@ impl Governor {
             .is_none_or(|shortest| probe.round_trip <= *shortest + *shortest / 8 + tolerated)
     }
 
-    /// Takes the round trip of a probe that this node has sent to itself.
-    pub fn add_local(&mut self, round_trip: Duration) {
-        self.local.truncate(LOCAL_PROBES - 1);
-        self.local.push_front(round_trip);
+    /// Takes an estimate of how long a round trip has waited for CPUs.
+    pub fn add_local(&mut self, delay: Duration) {
+        self.local.truncate(LOCAL_DELAYS - 1);
+        self.local.push_front(delay);
     }
 
-    /// How much busy CPUs may add to a round trip. The longest local one does not count, because any machine stalls once.
+    /// How much busy CPUs may add to a round trip. The longest delay does not count, because any machine stalls once.
     pub fn cpu_delay(&self) -> Duration {
         let mut local = Vec::from_iter(self.local.iter().copied());
         local.sort_unstable();
@@ -276,13 +276,13 @@ mod tests {
 
     #[test]
     fn overloaded_cpus_cause_no_limit_unless_a_longer_queue_stands() {
-        let limited_rounds = |has_local_probes: bool, queue: Duration| {
+        let limited_rounds = |has_local_delays: bool, queue: Duration| {
             let mut governor = Governor::default();
             let mut now = Instant::now();
             let probe = |round_trip| [Probe { path: String::new(), round_trip }];
             governor.update(now, &probe(Duration::ZERO), 0);
             let is_limited = |round: &u64| {
-                if has_local_probes {
+                if has_local_delays {
                     governor.add_local(cpu_delay(2 * round));
                 }
                 let round_trip = queue + cpu_delay(2 * round + 1);
