@@ -33,13 +33,16 @@ mod tests {
 
     const MIN_TAIL_BYTES: usize = 16 * 1024;
 
-    fn output(kind: fn(Bytes) -> Output, bytes: usize) -> Option<v1::ExecOutput> {
-        Some(v1::ExecOutput { output: Some(kind(vec![7; bytes].into())) })
+    fn output(kind: fn(Bytes) -> Output, bytes: usize) -> v1::ExecOutput {
+        v1::ExecOutput { output: Some(kind(vec![7; bytes].into())) }
     }
 
     fn framed(sequence: u64, bytes: usize) -> v1::TunnelUp {
-        let frame =
-            v1::RunTaskResponse { sequence, output: output(Output::Stdout, bytes), ..Default::default() };
+        let frame = v1::RunTaskResponse {
+            sequence,
+            output: Some(output(Output::Stdout, bytes)),
+            ..Default::default()
+        };
         v1::TunnelUp { frame: Some(Box::new(frame)), ..Default::default() }
     }
 
@@ -61,7 +64,10 @@ mod tests {
         assert_rejoins(&v1::TunnelDown { input: None, frame: Some(frame) });
         assert_rejoins(&framed(5, MIN_TAIL_BYTES));
         for kind in [Output::Stdout, Output::Stderr] {
-            assert_rejoins(&v1::TunnelUp { output: output(kind, MIN_TAIL_BYTES), ..Default::default() });
+            assert_rejoins(&v1::TunnelUp {
+                output: Some(output(kind, MIN_TAIL_BYTES)),
+                ..Default::default()
+            });
         }
         let mut small = framed(5, MIN_TAIL_BYTES - 1);
         assert!(small.take_tail().is_none() && small == framed(5, MIN_TAIL_BYTES - 1));
